@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use crate::kernel::sys::FilterInstruction;
 
 /// Changes when the compiler does.
-const FORMAT: &str = concat!("skep filter 2 ", env!("CARGO_PKG_VERSION"));
+const FORMAT: &str = concat!("skep filter 3 ", env!("CARGO_PKG_VERSION"));
 const HASH_LEN: usize = 32;
 const INSTRUCTION_LEN: usize = 8;
 /// Longest file worth reading: the kernel's limit of instructions.

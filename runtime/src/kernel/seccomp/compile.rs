@@ -95,10 +95,11 @@ fn section(profile: &Profile, rules: &[Rule], default: u32, architecture: Archit
 
     // Start of each range, and what happens in it.
     let mut ranges: Vec<(u32, Outcome)> = Vec::new();
-    let mut add = |start: u32, outcome: Outcome| match ranges.last_mut() {
-        Some((last, of_last)) if *last == start => *of_last = outcome,
-        Some((_, of_last)) if *of_last == outcome => {}
-        _ => ranges.push((start, outcome)),
+    let mut add = |start: u32, outcome: Outcome| {
+        ranges.pop_if(|(last, _)| *last == start);
+        if ranges.last().is_none_or(|(_, of_last)| *of_last != outcome) {
+            ranges.push((start, outcome));
+        }
     };
     let plain = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
     add(0, plain(default));
@@ -143,7 +144,10 @@ fn search(ranges: &[(u32, Outcome)]) -> Program {
             let pivot = right.first().map_or(0, |(start, _)| *start);
             let (left, right) = (search(left), search(right));
             // Jumps reach 255 instructions; the unconditional one reaches everywhere.
-            let mut program = vec![op(JUMP_GREATER_OR_EQUAL, 0, 1, pivot), op(JUMP, 0, 0, left.len() as u32)];
+            let mut program = match u8::try_from(left.len()) {
+                Ok(length) => vec![op(JUMP_GREATER_OR_EQUAL, length, 0, pivot)],
+                Err(_) => vec![op(JUMP_GREATER_OR_EQUAL, 0, 1, pivot), op(JUMP, 0, 0, left.len() as u32)],
+            };
             program.extend(left);
             program.extend(right);
             program
@@ -277,6 +281,13 @@ mod tests {
 
     fn of_default(set: u64, name: &str, first: u64) -> u32 {
         outcome_of(super::super::DEFAULT, set, Architecture::X86_64, name, first)
+    }
+
+    /// The kernel translates each instruction at each start and exec.
+    #[test]
+    fn neighbours_with_one_outcome_are_one_range() {
+        let length = compile(&parse(super::super::DEFAULT).unwrap(), DEFAULT_SET).unwrap().len();
+        assert!(length < 500, "{length} instructions");
     }
 
     #[test]
