@@ -125,7 +125,8 @@ fn there_is_room_for_what_the_disk_need_not_have_yet() {
         let text = format!("image{number}");
         fixture.image_by(&[&text], &[&text], ImageStore::commit_fresh);
     }
-    let room = fs::metadata(fixture.store.root.join(".index.json.tmp")).unwrap().len();
+    let room = 512
+        * std::os::unix::fs::MetadataExt::blocks(&fs::metadata(fixture.store.root.join(".index.json.tmp")).unwrap());
     fixture.store.settle().unwrap();
     assert!(fs::metadata(fixture.store.index_path()).unwrap().len() <= room);
 }

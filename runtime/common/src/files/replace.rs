@@ -8,7 +8,7 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::posix_fallocate;
+use nix::fcntl::{FallocateFlags, fallocate, posix_fallocate};
 
 use super::{FileError, FileLock, parent_of};
 
@@ -48,9 +48,14 @@ pub(super) fn replace_if_free(path: &Path, content: &[u8]) -> Result<(), FileErr
 }
 
 fn write_whole(mut file: &File, path: &Path, content: &[u8]) -> Result<(), FileError> {
-    // Not emptied before: what it holds already needs no other room.
-    let written = file.write_all(content).and_then(|()| file.set_len(content.len() as u64));
-    written.map_err(FileError::context("write", path))
+    // Not emptied before: what it holds already needs no other room. Nor cut without need: to give room back takes longer than
+    // to write.
+    let mut write = || {
+        file.write_all(content)?;
+        let length = content.len() as u64;
+        if file.metadata()?.len() > length { file.set_len(length) } else { Ok(()) }
+    };
+    write().map_err(FileError::context("write", path))
 }
 
 /// As [`replace`], also while the disk is full: the temporary file stays, with room for the next content.
@@ -71,9 +76,14 @@ pub fn replace_with_reserve(path: &Path, content: &[u8], mode: u32, durability: 
 /// many bytes. On a full disk there is none.
 pub fn reserve(path: &Path, length: usize) {
     // Whoever has the lock is writing the next content.
-    if let Ok(Some(next)) = FileLock::attempt(&temporary_path(path))
-        && let Ok(room) = (length + BLOCK).try_into()
-    {
+    let (Ok(Some(next)), Ok(room)) = (FileLock::attempt(&temporary_path(path)), (length + BLOCK).try_into()) else {
+        return;
+    };
+    // Beyond its end, so that it need not be cut when it is written.
+    if fallocate(next.file(), FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, room).is_err() {
+        // The present content has such room left.
+        let present = File::options().write(true).open(path);
+        present.and_then(|file| file.set_len(file.metadata()?.len())).ok();
         posix_fallocate(next.file(), 0, room).ok();
     }
 }
