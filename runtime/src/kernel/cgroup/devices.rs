@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::{Mode, SFlag, major, minor, stat};
 
-use super::{Device, KernelError, Paths, Result, cgroup_error, write};
+use super::{Device, KernelError, Paths, Result, cgroup_error, write, write_each};
 use crate::kernel::sys::bpf::{Instruction, attach_device_program, load_device_program};
 use crate::kernel::walk::kind_of;
 
@@ -153,7 +153,7 @@ pub(super) fn enforce(paths: &Paths, rules: &[Rule]) -> Result<()> {
             write(&allow, "a")?;
         }
         let file = if list.allows_others { deny } else { allow };
-        return list.exceptions.iter().try_for_each(|rule| write(&file, &rule.text()));
+        return write_each(&file, list.exceptions.iter().map(|rule| rule.text()));
     }
     let unified = paths.hierarchies.iter().find(|hierarchy| hierarchy.unified);
     let directory = unified.map(|h| paths.directory(h)).ok_or(KernelError::NoCgroup)?;

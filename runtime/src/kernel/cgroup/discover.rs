@@ -1,7 +1,7 @@
 //! Which cgroup hierarchies this host has, and where.
 
 use std::fs;
-use std::io;
+use std::io::{self, BufRead, BufReader};
 use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -16,6 +16,8 @@ use skep_common::id_map::in_user_namespace;
 use super::{KernelError, Result, cgroup_error, systemd};
 
 const ROOT: &str = "/sys/fs/cgroup";
+/// So much of the table of mounts is asked for at a time, bytes.
+const PAGE: usize = 4096;
 
 /// The controllers of version 1, in the order in which their combinations are named.
 const KNOWN: [&str; 14] = [
@@ -119,7 +121,10 @@ pub(crate) fn hierarchies() -> Result<Vec<Hierarchy>> {
 /// Those that this process sees.
 fn mounted() -> Result<Vec<Hierarchy>> {
     let table = Path::new("/proc/self/mountinfo");
-    Ok(parse(&fs::read_to_string(table).map_err(cgroup_error("look for", table))?))
+    // One line for each that the kernel has.
+    let all = fs::read_to_string("/proc/self/cgroup").map_or(usize::MAX, |own| own.lines().count());
+    let read = fs::File::open(table).and_then(|file| first_of(BufReader::with_capacity(PAGE, file), all));
+    read.map_err(cgroup_error("look for", table))
 }
 
 /// What an ordinary user has of the host's hierarchies. Where that is nothing, his own systemd may have a place from which he
@@ -157,28 +162,12 @@ fn delegated(mut found: Vec<Hierarchy>, own: &str, is_writable: impl Fn(&Path) -
     found
 }
 
-fn parse(mountinfo: &str) -> Vec<Hierarchy> {
+/// The hierarchies in a table of mounts, which is read no further than to the last of `all` there are: behind them come those of
+/// all containers, and the kernel makes each line when it is asked for.
+fn first_of(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy>> {
     let mut found: Vec<Hierarchy> = Vec::new();
-    for line in mountinfo.lines() {
-        let Some((front, back)) = line.split_once(" - ") else {
-            continue;
-        };
-        let mut back = back.split(' ');
-        let (kind, options) = (back.next(), back.nth(1).unwrap_or_default());
-        let base = PathBuf::from(unescape(front.split(' ').nth(4).unwrap_or_default()));
-        if !matches!(kind, Some("cgroup" | "cgroup2")) || !base.starts_with(ROOT) {
-            continue;
-        }
-        let options: Vec<&str> = options.split(',').collect();
-        let known = KNOWN.iter().filter(|known| options.contains(known));
-        let hierarchy = Hierarchy {
-            unified: kind == Some("cgroup2"),
-            optional: false,
-            controllers: known.map(|known| (*known).to_owned()).collect(),
-            name: options.iter().find_map(|option| option.strip_prefix("name=")).map(str::to_owned),
-            directory: base.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
-            base,
-        };
+    for line in table.split(b'\n') {
+        let Some(hierarchy) = parse(&String::from_utf8_lossy(&line?)) else { continue };
         let same = |other: &Hierarchy| {
             other.unified == hierarchy.unified
                 && other.controllers == hierarchy.controllers
@@ -187,8 +176,29 @@ fn parse(mountinfo: &str) -> Vec<Hierarchy> {
         if !found.iter().any(same) {
             found.push(hierarchy);
         }
+        if found.len() == all {
+            break;
+        }
     }
-    found
+    Ok(found)
+}
+
+/// The hierarchy that a line of proc_pid_mountinfo(5) is about.
+fn parse(line: &str) -> Option<Hierarchy> {
+    let (front, back) = line.split_once(" - ")?;
+    let mut back = back.split(' ');
+    let kind = back.next().filter(|kind| matches!(*kind, "cgroup" | "cgroup2"))?;
+    let base = PathBuf::from(unescape(front.split(' ').nth(4)?));
+    let options: Vec<&str> = back.nth(1).unwrap_or_default().split(',').collect();
+    let known = KNOWN.iter().filter(|known| options.contains(known));
+    base.starts_with(ROOT).then(|| Hierarchy {
+        unified: kind == "cgroup2",
+        optional: false,
+        controllers: known.map(|known| (*known).to_owned()).collect(),
+        name: options.iter().find_map(|option| option.strip_prefix("name=")).map(str::to_owned),
+        directory: base.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
+        base,
+    })
 }
 
 /// Mount points are written with octal escapes for blanks.
@@ -258,6 +268,18 @@ pub(crate) fn hide() -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(table: &str) -> Vec<Hierarchy> {
+        first_of(table.as_bytes(), usize::MAX).unwrap_or_default()
+    }
+
+    #[test]
+    fn the_table_is_not_read_beyond_the_last_hierarchy() {
+        let (whole, table) = (parse(LEGACY), format!("{LEGACY}\n9 1 0:4 net:[1] /run/a rw - nsfs nsfs rw\n"));
+        let mut rest = table.as_bytes();
+        assert_eq!(first_of(&mut rest, whole.len()).unwrap_or_default(), whole);
+        assert!(rest.ends_with(b"nsfs rw\n"));
+    }
 
     const LEGACY: &str = "\
 25 30 0:23 / /sys/fs/cgroup ro,nosuid - tmpfs tmpfs ro,mode=755

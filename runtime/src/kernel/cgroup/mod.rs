@@ -90,11 +90,15 @@ pub(crate) fn cgroup_error(action: &'static str, path: &Path) -> impl FnOnce(io:
 }
 
 pub(crate) fn write(path: &Path, value: &str) -> Result<()> {
-    fs::OpenOptions::new()
-        .write(true)
-        .open(path)
-        .and_then(|mut file| io::Write::write_all(&mut file, value.as_bytes()))
-        .map_err(cgroup_error("write", path))
+    write_each(path, [value])
+}
+
+/// The kernel takes one value by each write.
+fn write_each(path: &Path, values: impl IntoIterator<Item = impl AsRef<str>>) -> Result<()> {
+    let written = fs::OpenOptions::new().write(true).open(path).and_then(|mut file| {
+        values.into_iter().try_for_each(|value| io::Write::write_all(&mut file, value.as_ref().as_bytes()))
+    });
+    written.map_err(cgroup_error("write", path))
 }
 
 /// Whether containers have cgroups at all: an ordinary user's have none where none are handed to him.
