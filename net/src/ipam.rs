@@ -11,14 +11,15 @@ use ipnet::Ipv4Net;
 
 /// A range of addresses handed out in blocks of one size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Pool {
+pub struct Pool {
     base: Ipv4Net,
     block_prefix: u8,
 }
 
 impl Pool {
-    /// `base` cut into blocks of `/block_prefix`; `None` when the blocks would be larger than it.
-    pub(crate) fn new(base: Ipv4Net, block_prefix: u8) -> Option<Self> {
+    /// `base` cut into blocks of `/block_prefix`; `None` when the blocks would be larger than it, or have no room for hosts.
+    #[must_use]
+    pub fn new(base: Ipv4Net, block_prefix: u8) -> Option<Self> {
         (base.prefix_len() <= block_prefix && block_prefix <= 30).then_some(Self { base: base.trunc(), block_prefix })
     }
 

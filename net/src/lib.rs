@@ -46,6 +46,7 @@ mod neighbours;
 mod net;
 mod netlink;
 mod netns;
+mod networks;
 mod nft;
 mod node;
 mod observe;
@@ -76,6 +77,7 @@ pub use intent::{
     Balance, DnsPorts, EndpointIntent, NetworkRef, NodeIntent, NumberedSeal, OverlayEndpoint, OverlayIntent,
     PortMapping, PublishedPort, SandboxIntent, Seal, SealedPeer, ServiceIntent,
 };
+pub use ipam::Pool;
 pub use ipv6::{Ipv6Pool, unique_local_subnet};
 pub use moved::move_links;
 pub use names::{GATEWAY_BRIDGE, mac_of, of_network as name_of_network};

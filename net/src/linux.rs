@@ -39,6 +39,8 @@ pub(crate) struct Linux {
     sockets: BTreeMap<(Place, Protocol), NetlinkSocket>,
     routing: BTreeMap<Place, RouteSocket>,
     ipvs_family: Option<Option<u16>>,
+    /// Of the links that were seen since the last one came or went.
+    indices: BTreeMap<(Place, String), u32>,
 }
 
 impl Drop for Linux {
@@ -56,7 +58,13 @@ impl Drop for Linux {
 
 impl Linux {
     pub(crate) fn new(paths: &NetPaths) -> Self {
-        Self { paths: paths.clone(), sockets: BTreeMap::new(), routing: BTreeMap::new(), ipvs_family: None }
+        Self {
+            paths: paths.clone(),
+            sockets: BTreeMap::new(),
+            routing: BTreeMap::new(),
+            ipvs_family: None,
+            indices: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn exists(&self, place: &Place) -> bool {
@@ -151,9 +159,18 @@ impl Linux {
     }
 
     fn index(&mut self, place: &Place, name: &str) -> Result<Option<u32>> {
+        let key = (place.clone(), name.to_owned());
+        if let Some(index) = self.indices.get(&key) {
+            return Ok(Some(*index));
+        }
         let link = route::link(self.route(place)?, name);
         let link = link.map_err(|source| Error::Observe { what: "links", place: place.to_string(), source })?;
-        Ok(link.map(|link| link.index))
+        Ok(link.map(|link| link.index).inspect(|index| _ = self.indices.insert(key, *index)))
+    }
+
+    /// Goes by these indices of links from now on, and asks for others.
+    pub(crate) fn note_indices(&mut self, seen: impl Iterator<Item = ((Place, String), u32)>) {
+        self.indices = seen.collect();
     }
 
     /// Does something to a link that has to be there.
@@ -404,6 +421,17 @@ fn table_error(place: &Place, failure: table::TableError) -> Error {
 
 impl Kernel for Linux {
     fn execute(&mut self, op: &Op) -> Result<()> {
+        let outcome = self.carry_out(op);
+        if matches!(op, Op::AddLink { .. } | Op::RemoveLink { .. } | Op::RemoveNamespace { .. }) {
+            // Others come and go with it.
+            self.indices.clear();
+        }
+        outcome
+    }
+}
+
+impl Linux {
+    fn carry_out(&mut self, op: &Op) -> Result<()> {
         match op {
             Op::AddNamespace { name } => netns::create(&self.paths.namespace(name)).map(drop),
             Op::RemoveNamespace { name } => {
@@ -471,9 +499,7 @@ impl Kernel for Linux {
             | Op::RemoveBackend { .. } => self.execute_ipvs(op),
         }
     }
-}
 
-impl Linux {
     fn set_firewall(&mut self, place: &Place, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
         let socket = self.socket(place, Protocol::Netfilter)?;
         if before.is_some_and(|before| change::change(socket, before, ruleset)) {

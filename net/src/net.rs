@@ -24,6 +24,7 @@ use crate::error::{Error, Result};
 use crate::files::{self, NetPaths};
 use crate::ids::{NetworkId, SandboxId};
 use crate::intent::{DnsPorts, NetworkRef, PublishedPort, SandboxIntent};
+use crate::ipam::Pool;
 use crate::linux::Linux;
 use crate::model::{Family, LinkKind, Place, Plan, Reach, Scope, Space};
 use crate::netlink::Protocol;
@@ -81,6 +82,15 @@ impl Net {
         self
     }
 
+    /// Takes the subnets that nobody names from these pools, if there are any, in the place of docker's.
+    #[must_use]
+    pub fn with_address_pools(mut self, pools: Vec<Pool>) -> Self {
+        if !pools.is_empty() {
+            self.networks.pools = pools.into();
+        }
+        self
+    }
+
     /// Where state is kept.
     pub fn paths(&self) -> &NetPaths {
         &self.paths
@@ -93,7 +103,7 @@ impl Net {
 
     /// The same for who knows the node's record.
     pub(crate) fn state_without_node(&self) -> Result<State> {
-        let state = State::new(&self.paths, self.networks.list()?, self.connected()?.to_vec());
+        let state = State::new(&self.paths, self.networks.list()?, Arc::unwrap_or_clone(self.connected()?));
         Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
     }
 
@@ -344,57 +354,6 @@ impl Net {
         failure.map_or(Ok(gone), Err)
     }
 
-    /// Removes a local network, by name, id or prefix, with its Linux bridge. Returns what it was.
-    ///
-    /// # Errors
-    /// [`Error::NetworkPredefined`], [`Error::NetworkInUse`], [`Error::NetworkNotFound`].
-    pub fn remove_network(&self, name: &str) -> Result<NetworkDefinition> {
-        self.at_home(|| self.remove_network_now(name))
-    }
-
-    fn remove_network_now(&self, name: &str) -> Result<NetworkDefinition> {
-        let _lock = self.paths.hold()?;
-        let mut state = self.state()?;
-        let definition = self.networks.get(name)?;
-        if definition.is_predefined() {
-            return Err(Error::NetworkPredefined { name: definition.name, verb: "removed" });
-        }
-        if let Some(user) = state.networks.values().find(|other| other.config_from.as_ref() == Some(&definition.name)) {
-            let users = format!("network {}", user.name);
-            return Err(Error::NetworkInUse { name: definition.name, users });
-        }
-        if !definition.config_only && state.in_use(&definition) {
-            let on_it = state
-                .sandboxes
-                .values()
-                .filter(|record| record.sandbox.endpoints.iter().any(|leg| leg.network == definition.id));
-            let mut users: Vec<String> = on_it.map(|record| record.intent.name.clone()).collect();
-            if users.is_empty() {
-                users.push(names::INGRESS_SANDBOX.to_owned());
-            }
-            return Err(Error::NetworkInUse { name: definition.name, users: users.join(", ") });
-        }
-        state.networks.remove(&definition.id);
-        if let Some(link) = link_of(&state, &definition) {
-            self.remove_host_link(&state, &link)?;
-        }
-        self.networks.forget(&definition.id)?;
-        remove_replaced(&self.paths.dns_records(&definition.id))?;
-        Ok(definition)
-    }
-
-    /// Removes from the host what a local network had there.
-    pub(crate) fn remove_host_link(&self, state: &State, link: &str) -> Result<()> {
-        let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        plan::look_at(&mut scope, &Place::Host, link);
-        self.plan_host(state, &mut desired, &mut scope);
-        let mut linux = Linux::new(&self.paths);
-        let observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
-        apply::down(&mut linux, &diff::diff(&observed, &desired))?;
-        self.let_through(state, &mut linux);
-        Ok(())
-    }
-
     /// Two ids may begin with the same twelve characters; their namespaces would be one.
     fn check_namespace_is_free(&self, intent: &SandboxIntent) -> Result<()> {
         match self.namesake(&intent.id)? {
@@ -554,14 +513,6 @@ impl Net {
         }
         Ok(())
     }
-}
-
-/// The link of the host that goes with a network which is not in the state any more: its bridge, or a VLAN that nobody else has.
-fn link_of(state: &State, gone: &NetworkDefinition) -> Option<String> {
-    let Some(parent) = &gone.parent else { return gone.is_bridged().then(|| plan::bridge_name(gone)) };
-    let is_shared =
-        state.networks.values().filter_map(|network| network.parent.as_ref()).any(|it| it.link == parent.link);
-    gone.vlan.as_ref().filter(|_| !is_shared).map(|_| parent.link.clone())
 }
 
 /// Who sends to a port over UDP without a pause goes on to be unanswered, unless what he sends is seen

@@ -129,6 +129,7 @@ pub(crate) fn observe(linux: &mut Linux, scope: &Scope, desired: &Plan, mut know
         observed.places.insert(place.clone(), space);
     }
     pair_up(&mut observed, desired, &indices);
+    linux.note_indices(indices.into_iter().map(|(link, (index, _))| (link, index)));
     for (place, space) in &mut observed.places {
         keep_pairs(known.places.get(place), space);
     }

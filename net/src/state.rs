@@ -254,7 +254,9 @@ impl State {
 
     /// Whether anything is on a local network.
     pub(crate) fn in_use(&self, network: &NetworkDefinition) -> bool {
-        self.used_addresses(network).iter().any(|address| Some(*address) != network.gateway)
+        let has_mesh = self.node.as_ref().is_some_and(|node| node.ingress_gateway_address.is_some());
+        let mut legs = self.sandboxes.values().flat_map(|record| &record.sandbox.endpoints);
+        has_mesh && network.name == names::GATEWAY_BRIDGE || legs.any(|leg| leg.network == network.id)
     }
 }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -17,6 +18,7 @@ use skep_common::names::random_id;
 use crate::error::{Error, Result};
 use crate::files;
 use crate::ids::{self, MacAddress, NetworkId};
+use crate::ipam::Pool;
 use crate::ipv6::{self, Ipv6Pool};
 use crate::observe::HostRoute;
 use crate::parent::{Parent, Vlan};
@@ -197,15 +199,26 @@ pub struct NetworkSpec {
     pub options: BTreeMap<String, String>,
 }
 
+impl NetworkSpec {
+    /// Whether it has settings for the default bridge, which is there already.
+    pub(crate) fn is_for_default_bridge(&self) -> bool {
+        let has_settings = self.subnet.is_some() || self.ipv6.is_some() || !self.options.is_empty();
+        let is_plain = !self.config_only && self.swarm_id.is_none();
+        PREDEFINED[0] == (self.name.as_str(), self.driver) && has_settings && is_plain
+    }
+}
+
 /// The networks defined on this machine.
 #[derive(Debug, Clone)]
 pub struct NetworkStore {
     directory: PathBuf,
+    /// Where subnets are taken from that nobody has named.
+    pub(crate) pools: Arc<[Pool]>,
 }
 
 impl NetworkStore {
     pub(crate) fn new(directory: PathBuf) -> Self {
-        Self { directory }
+        Self { directory, pools: ipam::default_pools().into() }
     }
 
     /// Every network, the predefined ones first, then by name.
@@ -242,13 +255,31 @@ impl NetworkStore {
         let existing = self.with_predefined()?;
         let definition = match names::of_network(&spec.name) {
             // Users make it to choose its subnet.
-            names::GATEWAY_BRIDGE => define(&gateway_spec(spec), Some(names::GATEWAY_BRIDGE), &existing)?,
-            _ => define(spec, None, &existing)?,
+            names::GATEWAY_BRIDGE => define(&gateway_spec(spec), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?,
+            _ => define(spec, None, &existing, &self.pools)?,
         };
         if definition.name == names::GATEWAY_BRIDGE && definition.ipv6_only {
             let reason = "overlays lead out over it by IPv4: leave out --ipv4=false".to_owned();
             return Err(Error::InvalidOption { network: definition.name, reason });
         }
+        self.write(&definition)?;
+        Ok(definition)
+    }
+
+    /// Gives the default bridge the settings of `spec` in the place of those it has; its id stays. `clear` is called once they are
+    /// known to be good, and before they count.
+    pub(crate) fn replace_default(
+        &self,
+        spec: &NetworkSpec,
+        clear: impl FnOnce(&NetworkDefinition) -> Result<()>,
+    ) -> Result<NetworkDefinition> {
+        let _lock = self.lock()?;
+        let mut others = self.with_predefined()?;
+        let before = find(others.clone(), &spec.name)?;
+        others.retain(|network| network.id != before.id);
+        let defined = define(spec, Some(names::DEFAULT_BRIDGE), &others, &self.pools)?;
+        clear(&before)?;
+        let definition = NetworkDefinition { id: before.id, ..defined };
         self.write(&definition)?;
         Ok(definition)
     }
@@ -263,7 +294,9 @@ impl NetworkStore {
         }
         let mut definition = match found {
             Some(found) => found,
-            None => define(&gateway_spec(&NetworkSpec::default()), Some(names::GATEWAY_BRIDGE), &existing)?,
+            None => {
+                define(&gateway_spec(&NetworkSpec::default()), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?
+            }
         };
         if needs_ipv6 {
             let others: Vec<&NetworkDefinition> = existing.iter().collect();
@@ -288,7 +321,7 @@ impl NetworkStore {
             let definition = match driver.is_joined() {
                 true => {
                     let spec = NetworkSpec { name: name.to_owned(), driver, ..NetworkSpec::default() };
-                    define(&spec, Some(names::DEFAULT_BRIDGE), &all)?
+                    define(&spec, Some(names::DEFAULT_BRIDGE), &all, &self.pools)?
                 }
                 false => blank(name, driver)?,
             };
@@ -361,7 +394,12 @@ fn parent(spec: &NetworkSpec) -> Result<Option<Parent>> {
 }
 
 /// A whole definition from a spec: subnet chosen or checked against the others, gateway, options.
-fn define(spec: &NetworkSpec, bridge: Option<&str>, existing: &[NetworkDefinition]) -> Result<NetworkDefinition> {
+fn define(
+    spec: &NetworkSpec,
+    bridge: Option<&str>,
+    existing: &[NetworkDefinition],
+    pools: &[Pool],
+) -> Result<NetworkDefinition> {
     if !ids::is_name(&spec.name) {
         return Err(Error::InvalidName { kind: "network name", value: spec.name.clone() });
     }
@@ -386,7 +424,7 @@ fn define(spec: &NetworkSpec, bridge: Option<&str>, existing: &[NetworkDefinitio
         (None, Some(name)) => Some(options::own_bridge(name, &spec.name)?),
         (None, None) => Some(names::bridge(&id)),
     };
-    let ipv4 = (!spec.ipv6_only).then(|| ipv4(spec, bridge.as_deref(), &existing)).transpose()?;
+    let ipv4 = (!spec.ipv6_only).then(|| ipv4(spec, bridge.as_deref(), &existing, pools)).transpose()?;
     Ok(NetworkDefinition {
         version: 1,
         id,
@@ -415,11 +453,16 @@ fn define(spec: &NetworkSpec, bridge: Option<&str>, existing: &[NetworkDefinitio
 }
 
 /// The IPv4 side of a network, chosen or checked against the others: its subnet and its gateway.
-fn ipv4(spec: &NetworkSpec, bridge: Option<&str>, existing: &[&NetworkDefinition]) -> Result<(Ipv4Net, Ipv4Addr)> {
+fn ipv4(
+    spec: &NetworkSpec,
+    bridge: Option<&str>,
+    existing: &[&NetworkDefinition],
+    pools: &[Pool],
+) -> Result<(Ipv4Net, Ipv4Addr)> {
     let unfit = |reason: String| Error::InvalidSubnet { network: spec.name.clone(), reason };
     let subnet = match spec.subnet {
         Some(subnet) => subnet.trunc(),
-        None => free_subnet(existing, bridge)?,
+        None => free_subnet(existing, bridge, pools)?,
     };
     let overlapping =
         existing.iter().find(|network| network.subnet.is_some_and(|other| ipam::overlap(&subnet, &other)));
@@ -533,10 +576,10 @@ fn under(parent: &str, network: &str, existing: &[&NetworkDefinition]) -> Result
     Err(Error::InvalidOption { network: network.to_owned(), reason })
 }
 
-fn free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>) -> Result<Ipv4Net> {
+fn free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
     let ours = existing.iter().filter_map(|network| network.subnet);
     let taken: Vec<Ipv4Net> = ours.chain(reached(bridge)?.into_iter().map(|route| route.destination)).collect();
-    ipam::default_pools().iter().find_map(|pool| pool.first_free(&taken)).ok_or(Error::PoolExhausted)
+    pools.iter().find_map(|pool| pool.first_free(&taken)).ok_or(Error::PoolExhausted)
 }
 
 /// What this machine reaches or is itself. A route of the very bridge is not in the way: a bridge outlives the loss of its

@@ -84,7 +84,7 @@ impl Engine {
             ("bridge" | "macvlan" | "ipvlan", _) => {
                 let spec = NetworkSpec { moves_here, ..of_machine(request, driver)? };
                 let runtime = self.runtime()?;
-                let made = runtime.net().networks().create(&spec)?;
+                let made = runtime.net().create_network(&spec)?;
                 runtime.journal().network("create", &made);
                 Ok(Some(made.id.to_string()))
             }

@@ -64,6 +64,7 @@ mod serving;
 mod space;
 mod stacks;
 mod strange_clients;
+mod subnets;
 mod swarm;
 mod terminal;
 mod tunnels;

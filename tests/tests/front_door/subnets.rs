@@ -1,0 +1,49 @@
+//! Where the networks of one machine have their addresses from, if its owner wants others than docker's.
+
+use std::process::Command;
+
+use skep_tests::{Lab, program};
+
+/// Runs its arguments on a machine whose settings for docker have pools.
+const WITH_POOLS: &str = "cp -a /etc \"$0\" && mkdir -p \"$0/docker\" && \
+    echo '{\"default-address-pools\": [{\"base\": \"10.213.0.0/23\", \"size\": 24}]}' >\"$0/docker/daemon.json\" && \
+    mount --bind \"$0\" /etc && exec \"$@\"";
+const SUBNET: &str = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
+
+#[test]
+fn the_default_bridge_gets_other_settings_while_nobody_is_on_it() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let of_bridge = |format: &str| node.skep(&["network", "inspect", "-f", format, "bridge"]).ok();
+    let (id, before) = (of_bridge("{{.Id}}"), of_bridge(SUBNET));
+    let set = |flags: &[&str]| node.skep(&[&["network", "create"], flags, &["bridge"]].concat());
+    let wanted = ["--subnet", "10.214.0.0/24", "-o", "com.docker.network.driver.mtu=1400"];
+    set(&[]).fails_saying(1, &["bridge"]);
+    node.skep(&["run", "-d", "--name", "resident", "busybox", "sleep", "1000"]).ok();
+    set(&wanted).fails_saying(1, &["resident"]);
+    node.skep(&["stop", "-t", "0", "resident"]).ok();
+    set(&["--subnet", &format!("{}/24", node.address)]).fails(1);
+    assert_eq!(of_bridge(SUBNET), before);
+
+    assert_eq!(set(&wanted).ok(), id);
+    node.skep(&["start", "resident"]).ok();
+    let link = node.skep(&["exec", "resident", "ip", "address", "show", "eth0"]).ok();
+    assert!(link.contains("mtu 1400") && link.contains("inet 10.214.0.2/24"), "{link}");
+    node.skep(&["exec", "resident", "ping", "-c", "1", &lab.gateway().to_string()]).ok();
+    let routes = node.namespace.tool(&["ip", "route"]).unwrap();
+    assert!(!routes.contains(&before), "{routes}");
+}
+
+#[test]
+fn subnets_are_taken_from_the_pools_that_docker_is_set_to() {
+    let lab = Lab::without_images(1).unwrap();
+    let skep = |words: &[&str]| {
+        let own = tempfile::tempdir_in(lab.directory()).unwrap();
+        let mut machine = Command::new("/usr/bin/unshare");
+        machine.args(["--mount", "--propagation", "slave", "/bin/sh", "-c", WITH_POOLS]).arg(own.path().join("etc"));
+        program::run(lab.node(1).command_by(machine, words).env("PATH", "/usr/bin:/bin")).unwrap()
+    };
+    skep(&["network", "create", "first"]).ok();
+    assert_eq!(skep(&["network", "inspect", "-f", SUBNET, "bridge", "first"]).ok(), "10.213.0.0/24\n10.213.1.0/24");
+    skep(&["network", "create", "second"]).fails_saying(1, &["address pool"]);
+}
