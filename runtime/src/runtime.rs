@@ -18,6 +18,7 @@ use crate::cdi::Devices;
 use crate::error::{DisplayChain, Error, Result};
 use crate::files::{self, FileLock};
 use crate::kernel::cgroup::{self, Hierarchy};
+use crate::lifecycle::docker_settings::address_pools;
 use crate::records::config::{ContainerRecord, MountPoint, MountType};
 use crate::records::list::Kept;
 use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
@@ -88,7 +89,7 @@ impl Runtime {
             files::make_directory(directory)?;
         }
         let images = ImageStore::open(&roots.images())?;
-        let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?;
+        let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?.with_address_pools(address_pools());
         Ok(Self { roots, images, net, known: Arc::default() })
     }
 

@@ -2,11 +2,17 @@
 //!
 //! One file for the machine, ROOT/shims.log, to which each appends whole lines. It begins anew when it has grown.
 
+use std::fmt::{self, Write as _};
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 
-use tracing::Level;
+use tracing::field::Field;
+use tracing::level_filters::LevelFilter;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Level, Metadata, Subscriber};
+
+use crate::kernel::process;
 
 /// Bytes from which on the file is kept as `shims.log.old`, and a new one begun.
 const FULL: u64 = 1 << 20;
@@ -18,23 +24,68 @@ pub(crate) fn keep(root: &Path) {
         fs::rename(&path, path.with_extension("log.old")).ok();
     }
     let Ok(file) = File::options().create(true).append(true).open(&path) else { return };
-    let book = Book { file, owner: std::process::id() };
-    let lines = tracing_subscriber::fmt().with_max_level(Level::WARN).with_ansi(false).with_target(false);
-    tracing::subscriber::set_global_default(lines.with_writer(std::sync::Mutex::new(book)).finish()).ok();
+    tracing::subscriber::set_global_default(Book { file, owner: std::process::id() }).ok();
 }
 
+/// Writes events and knows no spans: room for those would be a quarter of a shim's memory.
 struct Book {
     file: File,
     /// Copies of this process go into containers, where its descriptors are closed and their numbers given to others.
     owner: u32,
 }
 
-impl Write for Book {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if std::process::id() == self.owner { self.file.write(line) } else { Ok(line.len()) }
+impl Subscriber for Book {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.is_event() && *metadata.level() <= Level::WARN
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(LevelFilter::WARN)
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        if std::process::id() != self.owner {
+            return;
+        }
+        let mut line = format!("{:.6} {:>5}", process::now(), event.metadata().level());
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let _ = match field.name() {
+                "message" => write!(line, " {value:?}"),
+                name => write!(line, " {name}={value:?}"),
+            };
+        });
+        // What images and containers have a part in begins no line, and tells no terminal anything.
+        let line = line.replace(char::is_control, " ") + "\n";
+        (&self.file).write_all(line.as_bytes()).ok();
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+    fn enter(&self, _: &Id) {}
+
+    fn exit(&self, _: &Id) {}
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_warning_is_one_line() {
+        let kept = tempfile::NamedTempFile::new().unwrap();
+        let book = Book { file: kept.reopen().unwrap(), owner: std::process::id() };
+        tracing::subscriber::with_default(book, || {
+            tracing::info!("nothing to mind");
+            tracing::warn!(container.id = %"c1", error = %"one\n\x1btwo", "not {}", "done");
+        });
+        let text = fs::read_to_string(kept.path()).unwrap();
+        assert_eq!(text.split_once("Z ").unwrap().1, " WARN not done container.id=c1 error=one  two\n");
     }
 }

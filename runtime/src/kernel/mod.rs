@@ -27,6 +27,7 @@ pub(crate) mod descriptors;
 mod error;
 pub mod exec;
 pub(crate) mod filesystem;
+pub(crate) mod helper;
 mod host;
 pub(crate) mod inherited;
 pub(crate) mod init;

@@ -1,12 +1,11 @@
-//! What a process has to do before it touches a container: [`prepare_process`] in the process itself, or [`sealed`] in
-//! the one that starts it.
+//! What a process has to do before it touches a container: [`prepare_process`] in the process itself, or
+//! [`Helper::sealed`](super::helper::Helper::sealed) in the one that starts it.
 
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MsFlags, mount};
@@ -51,26 +50,18 @@ pub(super) fn left_namespace() -> Option<String> {
     std::env::var(MARK).ok()
 }
 
-/// A command that executes this program as a process of its own, prepared already where that can be done from here: its
-/// file has to be the one that runs. The new process calls [`prepare_process`] all the same. It has no environment.
-///
-/// May be called with any number of threads.
+/// What it takes to prepare a process before it is executed: the path of this program, and an entry for the environment. `None`
+/// where the file at that path is not the one that runs.
 ///
 /// # Errors
 /// Not root, or /proc cannot be read.
-pub(crate) fn sealed() -> Result<Command> {
+pub(super) fn ahead() -> Result<Option<(PathBuf, String)>> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
     let path = std::env::current_exe().map_err(system("readlink (of the own program)"))?;
-    let program = CString::new(path.as_os_str().as_bytes()).ok().filter(|_| is_running_program(&path));
-    let mut command = Command::new(if program.is_some() { path.as_path() } else { Path::new("/proc/self/exe") });
-    command.env_clear();
-    if program.is_some() {
-        command.env(MARK, mount_namespace()?);
-    }
-    sys::detach::detach(&mut command, program);
-    Ok(command)
+    let mark = format!("{MARK}={}", mount_namespace()?);
+    Ok(is_running_program(&path).then_some((path, mark)))
 }
 
 /// Gives this process a mount namespace of its own and executes its own program again from a

@@ -138,10 +138,15 @@ impl Runtime {
         }
         // Held until the record is there: from then on its ids are in use.
         let _ids = self.take_ids(&mut record)?;
-        // In the directory that the record makes durable.
+        let (of_state, of_record) = match record.config.auto_remove {
+            // After a power cut it only has to be known as one that is removed.
+            true => (Durability::Volatile, Durability::Whole),
+            // The state is in the directory that the record makes durable.
+            false => (Durability::Whole, Durability::Durable),
+        };
         let state = ContainerState { version: config::VERSION, ..ContainerState::default() };
-        state.store(&paths, Durability::Whole)?;
-        files::store(&paths.record(), &record)?;
+        state.store(&paths, of_state)?;
+        skep_common::files::store(&paths.record(), &record, of_record)?;
         self.journal().container(&record, "create", &[]);
         Ok(())
     }

@@ -7,7 +7,7 @@
 //! | shim | running processes, cgroup, network, state "running" | processes killed, exited 137; started again if its policy says so |
 //! | `rm` | removing.json | removal carried on, with volumes only if they were to go |
 //! | the disk's power | damaged state.json | exited 255; as after the end of its shim |
-//! | the machine | state "running" of another boot | exited 255; started again by `recover` |
+//! | the machine | state "running" of another boot | exited 255; started again by `recover`, or removed if it was to be at its end |
 //!
 //! Invariant: whoever heals holds the container's lock; a container whose lock is held by another
 //! process is that process' business.
@@ -178,7 +178,16 @@ impl Runtime {
     fn revive(&self, record: &ContainerRecord, boot: &str, wanted: &[String], waiting: &mut Vec<String>) -> Result<()> {
         let id = &record.id;
         self.heal_one(id)?;
-        match self.state(id)? {
+        let state = self.state(id)?;
+        // As docker, also one that is not said to have run: nobody has waited for the disk to know that.
+        if record.config.auto_remove && state.as_ref().is_none_or(|state| state.boot_id != boot) {
+            return match self.lock(id) {
+                Ok(_lock) => self.tear_down(id, true),
+                Err(error) if error.is_not_found() => Ok(()),
+                Err(error) => Err(error),
+            };
+        }
+        match state {
             // One that was started, and perhaps stopped, since the boot is not to be started again.
             Some(state) if state.boot_id == boot || !wanted.contains(id) => Ok(()),
             Some(_) if self.lacks_overlay(record) => {

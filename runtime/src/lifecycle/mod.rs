@@ -3,7 +3,7 @@
 mod connect;
 pub(crate) mod copy_up;
 pub(crate) mod create;
-mod docker_settings;
+pub(crate) mod docker_settings;
 pub(crate) mod heal;
 pub(crate) mod hosts;
 mod ipc;

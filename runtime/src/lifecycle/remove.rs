@@ -42,7 +42,7 @@ impl Runtime {
         if !options.force {
             Verb::Remove.require(state.status, &record.name)?;
         } else if state.status.can_stop() {
-            match self.end_now(&id) {
+            match self.end_for_removal(&id) {
                 Err(error @ Error::WillNotDie(_)) => return Err(error),
                 // It may have ended, and only that could not be put on record.
                 Err(_) => return self.remove_damaged(&id, options),
@@ -73,7 +73,8 @@ impl Runtime {
 
     /// Removes a container that cannot be healed: it cannot be read what it is, or not be put on record how it stands.
     fn remove_damaged(&self, id: &str, options: &RemoveOptions) -> Result<()> {
-        if let Ok(stream) = self.request(id, &Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0) }) {
+        let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0), for_removal: true };
+        if let Ok(stream) = self.request(id, &stop) {
             // Should its shim be of no help: tearing down ends what is left.
             stream.set_read_timeout(Some(KILL_PATIENCE)).ok();
             self.await_end(id, None, stream).ok();

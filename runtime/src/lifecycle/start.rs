@@ -9,9 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use skep_common::signal;
@@ -21,10 +19,11 @@ use skep_net::{DnsPorts, SandboxId};
 use crate::cdi;
 use crate::error::{DisplayChain, Error, Result};
 use crate::files::{self, Durability, FileLock};
+use crate::kernel::helper::Helper;
 use crate::kernel::memory::Handed;
 use crate::kernel::{
     self, AppArmor, CgroupPath, Contents, FileBind, KernelConfig, Layers, Mount, Namespace, Namespaces, Rootfs,
-    Seccomp, descriptors, process, seal,
+    Seccomp, descriptors, process,
 };
 use crate::lifecycle::create::provide_sources;
 use crate::lifecycle::hosts::{self, Dns, Hosts, Resolver};
@@ -367,14 +366,19 @@ impl Runtime {
         })
     }
 
-    /// What docker gives every container: the file by which programs know that they are in one, and the list of what is
-    /// mounted. It is there as a whole or not at all: nothing may change below an overlay.
+    /// What docker gives every container: the file by which programs know that they are in one, the list of what is mounted, and
+    /// what is mounted onto. It is there as a whole or not at all: nothing may change below an overlay.
     fn scaffold(&self, paths: &ContainerPaths) -> Result<PathBuf> {
         let directory = self.roots().scaffold();
         if !directory.exists() {
             let new = paths.directory.join("scaffold");
             files::remove_tree(&new)?;
-            files::make_directory_for_all(&new.join("etc"))?;
+            for name in ["etc", "dev", "proc", "sys"] {
+                files::make_directory_for_all(&new.join(name))?;
+            }
+            for name in ["etc/hostname", "etc/hosts", "etc/resolv.conf"] {
+                files::replace_for_now(&new.join(name), b"", 0o644)?;
+            }
             files::replace_for_now(&new.join(".dockerenv"), b"", 0o755)?;
             symlink("/proc/mounts", new.join("etc/mtab")).map_err(Error::file("write to", &new))?;
             match std::fs::rename(&new, &directory) {
@@ -476,21 +480,11 @@ impl Runtime {
         descriptors::send(&ours, &order, &fds).map_err(failed)?;
         drop(fds);
         drop(dns);
-        let mut command = seal::sealed()?;
-        command
-            .arg0("skep-shim")
-            .arg("__shim")
-            .args([&self.roots().root, &self.roots().run_root])
-            .args([&self.roots().cgroup_parent, &record.id])
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let mut between = command.spawn().map_err(failed)?;
-        drop(command);
+        let shim = Helper::sealed("skep-shim")?.args(["__shim"]).args(self.roots().arguments(&record.id));
+        shim.start(Some(theirs.as_fd()), None).map_err(failed)?;
+        drop(theirs);
         let is_lost = || self.shim_of(&record.id).is_some_and(|shim| Some(shim) != before && !shim.is_alive());
-        let read = read_report(&ours, is_lost);
-        between.wait().map_err(failed)?;
-        match serde_json::from_slice(&read.map_err(failed)?) {
+        match serde_json::from_slice(&read_report(&ours, is_lost).map_err(failed)?) {
             Ok(StartReport::Started { warnings }) => Ok((client.map(|(near, _)| near), warnings)),
             Ok(StartReport::Failed { message, exit_code }) => {
                 Err(Error::Start { name: record.name.clone(), message, exit_code })

@@ -64,13 +64,23 @@ impl Runtime {
     /// As [`Runtime::stop`], as a part of something else. Returns what was stopped; `None` where it did not run.
     pub(crate) fn end(&self, name_or_id: &str, options: &StopOptions) -> Result<Option<ContainerRecord>> {
         let signal = options.signal.as_deref().map(signal::parse).transpose()?;
+        self.end_by(name_or_id, signal, options.timeout, false)
+    }
+
+    fn end_by(
+        &self,
+        name_or_id: &str,
+        signal: Option<i32>,
+        timeout: Option<i64>,
+        for_removal: bool,
+    ) -> Result<Option<ContainerRecord>> {
         let (record, state) = self.record(name_or_id)?;
         if !state.status.can_stop() {
             return Ok(None);
         }
-        match self.request(&record.id, &Request::Stop { signal, timeout: options.timeout }) {
+        match self.request(&record.id, &Request::Stop { signal, timeout, for_removal }) {
             Ok(stream) => {
-                let patience = u64::try_from(options.timeout.unwrap_or(record.resolved.stop_timeout)).ok();
+                let patience = u64::try_from(timeout.unwrap_or(record.resolved.stop_timeout)).ok();
                 let patience = patience.map(|seconds| Duration::from_secs(seconds).saturating_add(KILL_PATIENCE));
                 stream.set_read_timeout(patience).map_err(Error::system("setsockopt (SO_RCVTIMEO)"))?;
                 match self.await_end(&record.id, state.shim, stream) {
@@ -87,9 +97,9 @@ impl Runtime {
         Ok(Some(record))
     }
 
-    /// Ends a container by SIGKILL, as a part of something else.
-    pub(crate) fn end_now(&self, id: &str) -> Result<()> {
-        self.end(id, &StopOptions { signal: Some("KILL".to_owned()), timeout: Some(0) }).map(drop)
+    /// Ends a container by SIGKILL that is removed next.
+    pub(super) fn end_for_removal(&self, id: &str) -> Result<()> {
+        self.end_by(id, Some(libc::SIGKILL), Some(0), true).map(drop)
     }
 
     /// Ends a container whose shim does not get it done: the shim first, then what it leaves.
@@ -129,7 +139,7 @@ impl Runtime {
         }
         let (record, state) = self.record(name_or_id)?;
         Verb::Kill.require(state.status, &record.id)?;
-        self.end_now(&record.id)
+        self.end_by(&record.id, Some(libc::SIGKILL), Some(0), false).map(drop)
     }
 
     /// The same, but waits for nothing.

@@ -11,7 +11,6 @@ use std::mem;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use flate2::{Compression, GzBuilder};
@@ -21,7 +20,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::LogStream;
 use super::entry::LogEntry;
 use super::settings::Kept;
-use crate::kernel::sys;
+use crate::kernel::helper::Helper;
 
 /// A log as it is written.
 #[derive(Debug)]
@@ -37,7 +36,7 @@ pub(crate) struct LogFile {
     lost: u64,
     why: String,
     /// Ends with the process that compresses the last file that was rotated.
-    compressor: Option<ChildStdout>,
+    compressor: Option<io::PipeReader>,
     /// Entries for the next file, which has to wait for that process.
     held: Vec<LogEntry>,
 }
@@ -170,7 +169,7 @@ impl LogFile {
         let [rotated, _] = names(path, 1);
         fs::rename(path, &rotated).ok();
         if *compress {
-            self.compressor = begin_compressing(&rotated).ok().flatten();
+            self.compressor = begin_compressing(&rotated).ok();
         }
     }
 }
@@ -212,13 +211,9 @@ fn has_ended(output: BorrowedFd<'_>, patience: Duration) -> bool {
 }
 
 /// Starts `skep __compress`. What is returned ends when it has ended.
-fn begin_compressing(path: &Path) -> io::Result<Option<ChildStdout>> {
-    let mut command = Command::new("/proc/self/exe");
-    command.arg("__compress").arg(path).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    sys::detach::detach(&mut command, None);
-    let mut between = command.spawn()?;
-    let end = between.stdout.take();
-    between.wait()?;
+fn begin_compressing(path: &Path) -> io::Result<io::PipeReader> {
+    let (end, output) = io::pipe()?;
+    Helper::new("skep-compress").args(["__compress"]).args([path]).start(None, Some(output.as_fd()))?;
     Ok(end)
 }
 

@@ -66,6 +66,11 @@ impl Default for Roots {
 }
 
 impl Roots {
+    /// What a hidden command is told of them, and of the container that it is about.
+    pub(crate) fn arguments<'a>(&'a self, id: &'a str) -> [&'a std::ffi::OsStr; 4] {
+        [self.root.as_ref(), self.run_root.as_ref(), self.cgroup_parent.as_ref(), id.as_ref()]
+    }
+
     /// Makes both directories. What is in them is believed, also where it says what is to be removed or ended.
     ///
     /// # Errors

@@ -4,16 +4,16 @@
 //! same namespaces, as long as a container runs.
 
 use std::io::{self, Read, Write};
-use std::os::unix::process::CommandExt;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use skep_net::{Net, NetPaths};
 
 use super::namespaces::Namespaces;
 use crate::error::{DisplayChain, Error, Result};
 use crate::files::{self, FileLock};
-use crate::kernel::{cgroup, process, sys};
+use crate::kernel::helper::Helper;
+use crate::kernel::{cgroup, process};
 use crate::records::roots::Roots;
 use crate::records::state::ProcessId;
 use crate::said;
@@ -55,13 +55,10 @@ pub(super) fn start(roots: &Roots) -> Result<()> {
     let failed = Error::system("start the keeper of the user's namespaces");
     let begun = || -> io::Result<()> {
         let (mut reader, writer) = io::pipe()?;
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("skep-keeper").arg("__keeper").args([&roots.root, &roots.run_root]);
-        command.stdin(Stdio::null()).stdout(writer).stderr(Stdio::null());
-        sys::detach::detach(&mut command, None);
-        command.status()?;
-        // The last writer but the keeper is gone with it.
-        drop(command);
+        let keeper = Helper::new("skep-keeper").args(["__keeper"]).args([&roots.root, &roots.run_root]);
+        keeper.start(None, Some(writer.as_fd()))?;
+        // The keeper is the only writer then.
+        drop(writer);
         match reader.read(&mut [0])? {
             0 => Err(io::Error::other("it has ended: see shims.log")),
             _ => Ok(()),

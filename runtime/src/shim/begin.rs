@@ -11,7 +11,6 @@ use skep_net::dns::{Config, Server, Upstream};
 use super::Shim;
 use super::life::{Life, Phase};
 use super::prober::Prober;
-use super::raw;
 use crate::error::{DisplayChain, Error, Result};
 use crate::files::{self, Durability};
 use crate::kernel::cgroup::Paths as Cgroup;
@@ -21,6 +20,9 @@ use crate::lifecycle::launch::{DnsSettings, Launch};
 use crate::records::config::ContainerRecord;
 use crate::records::state::{Health, ProcessId, Status};
 use crate::streams::ends::StreamEnds;
+
+/// A shim keeps for so long what the start has brought into memory: the end of a short life needs much of it again.
+const SHORT_LIFE: Duration = Duration::from_millis(200);
 
 /// What a container's name server answers from.
 pub(super) fn names(settings: &DnsSettings) -> Config {
@@ -94,10 +96,9 @@ impl Shim {
         self.state.health = self.rules.health_check.as_ref().map(|_| Health::starting());
         // Of the life before.
         files::remove_replaced(&self.place.paths.health())?;
-        self.state.store(&self.place.paths, Durability::Durable)?;
+        self.store(Durability::Durable)?;
         self.tell("start", &[]);
-        drop(launch);
-        raw::trim_memory();
+        self.trim_at = Some(Instant::now() + SHORT_LIFE);
         Ok(created.warnings)
     }
 

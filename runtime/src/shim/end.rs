@@ -38,12 +38,7 @@ impl Shim {
         } else {
             self.state.status = Status::Exited;
         }
-        // One that is removed at its end is removed after a power cut, too, whatever it is said to have been.
-        if self.rules.auto_remove {
-            self.save_soon()
-        } else {
-            self.save()
-        }
+        self.save();
         if self.state.oom_killed {
             self.tell("oom", &[]);
         }

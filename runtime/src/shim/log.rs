@@ -5,14 +5,14 @@
 //! waits where it has to.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::Place;
 use crate::error::{Error, Result};
-use crate::kernel::{process, sys};
+use crate::kernel::helper::Helper;
+use crate::kernel::process;
 use crate::logs::LogStream;
 use crate::logs::entry::{Format, LogEntry};
 use crate::logs::file::LogFile;
@@ -184,10 +184,7 @@ impl Passage {
     fn spawn(&mut self, which: &str) -> std::io::Result<UnixStream> {
         self.began = Instant::now();
         let (near, far) = UnixStream::pair()?;
-        let mut command = Command::new("/proc/self/exe");
-        command.args(&self.arguments).arg(which).stdin(OwnedFd::from(far)).stdout(Stdio::null()).stderr(Stdio::null());
-        sys::detach::detach(&mut command, None);
-        command.status()?;
+        Helper::new("skep-log").args(&self.arguments).args([which]).start(Some(far.as_fd()), None)?;
         Ok(near)
     }
 

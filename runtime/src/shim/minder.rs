@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFlags, PollTimeout};
 use skep_net::dns::Server;
 
+use super::Shim;
 use super::life::Phase;
 use super::poll::{Source, Watched};
 use super::prober::Prober;
-use super::{Shim, raw};
-use crate::files;
 use crate::lifecycle::launch::Launch;
 use crate::logs::LogStream;
 use crate::records::state::{HealthResult, Status};
+use crate::{files, kernel};
 
 impl Shim {
     /// Minds the container until its last life is over.
@@ -30,7 +30,8 @@ impl Shim {
     }
 
     /// Waits for something to happen.
-    fn wait(&self) -> Vec<(Source, PollFlags)> {
+    fn wait(&mut self) -> Vec<(Source, PollFlags)> {
+        let trims = self.trim_at.take_if(|at| *at <= Instant::now()).is_some();
         let mut watched = Watched::default();
         watched.add(Source::Signals, Some(self.signals.as_fd()), PollFlags::POLLIN);
         watched.add(Source::Listener, Some(self.clients.listener()), PollFlags::POLLIN);
@@ -67,6 +68,11 @@ impl Shim {
                 PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
             }
         };
+        if trims {
+            // Last: whatever is executed after it is in memory again.
+            kernel::trim_stack();
+            kernel::trim_memory();
+        }
         watched.poll(timeout)
     }
 
@@ -80,7 +86,7 @@ impl Shim {
             Phase::Between(next) => [Some(*next), None],
             Phase::Beginning | Phase::Over => [None, None],
         };
-        let of_helpers = [self.dns.as_ref().and_then(Server::deadline), self.ports.deadline()];
+        let of_helpers = [self.dns.as_ref().and_then(Server::deadline), self.ports.deadline(), self.trim_at];
         of_phase.into_iter().chain(of_helpers).flatten().min()
     }
 
@@ -148,8 +154,7 @@ impl Shim {
         // Read anew each time: it is large, and rarely needed.
         let Ok(launch) = Launch::load(&self.place.paths) else { return };
         let result = prober.begin(&launch.container, life.init);
-        drop(launch);
-        raw::trim_memory();
+        self.trim_at = Some(now);
         if let Some(result) = result {
             self.on_probe(result);
         }

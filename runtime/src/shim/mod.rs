@@ -37,7 +37,6 @@ mod output;
 mod poll;
 pub(crate) mod ports;
 mod prober;
-mod raw;
 mod requests;
 mod restart;
 mod signals;
@@ -47,6 +46,7 @@ pub(crate) use restart::wanted as restart_wanted;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Instant;
 
 use nix::sys::signalfd::SignalFd;
 use skep_net::dns::Server;
@@ -94,6 +94,10 @@ struct Shim {
     backoff: Backoff,
     /// The machine goes down: no next life now.
     going_down: bool,
+    /// Who has stopped the container removes it next.
+    is_being_removed: bool,
+    /// When the memory is given back that the container's start has taken.
+    trim_at: Option<Instant>,
     signals: SignalFd,
     clients: Clients,
     output: Output,
@@ -167,6 +171,8 @@ fn run(given: Given) -> Result<()> {
         phase: Phase::Beginning,
         backoff: Backoff::default(),
         going_down: false,
+        is_being_removed: false,
+        trim_at: None,
         output: Output::new(&launch.log, &place),
         dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| begin::name_server(settings, sockets)),
         ports: Ports::default(),
@@ -230,12 +236,19 @@ fn enter_name(paths: &ContainerPaths, restarted: bool) -> Result<ContainerState>
 impl Shim {
     /// Writes state.json. That it cannot be written must not end the container.
     fn save(&self) {
-        self.told(self.state.store(&self.place.paths, Durability::Durable));
+        self.told(self.store(Durability::Durable));
     }
 
     /// As [`Self::save`], but a power cut may bring back what state.json said before.
     fn save_soon(&self) {
-        self.told(self.state.store(&self.place.paths, Durability::Whole));
+        self.told(self.store(Durability::Whole));
+    }
+
+    /// No disk is waited for on behalf of a container that is removed at its end: it is after a power cut, too, whatever it is said
+    /// to have been.
+    fn store(&self, durability: Durability) -> Result<()> {
+        let is_passing = self.rules.auto_remove || self.is_being_removed;
+        self.state.store(&self.place.paths, if is_passing { Durability::Volatile } else { durability })
     }
 
     fn told(&self, written: Result<()>) {

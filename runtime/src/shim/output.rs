@@ -17,12 +17,13 @@ const READ_SIZE: usize = 16 << 10;
 /// Passes output on.
 pub(super) struct Output {
     pub(super) log: Log,
+    /// Empty while the container has said nothing.
     buffer: Vec<u8>,
 }
 
 impl Output {
     pub(super) fn new(settings: &LogSettings, place: &Place) -> Self {
-        Self { log: Log::new(settings, place), buffer: vec![0; READ_SIZE] }
+        Self { log: Log::new(settings, place), buffer: Vec::new() }
     }
 
     /// Whether the container has to wait, for its log or for a client.
@@ -52,6 +53,7 @@ impl Output {
     }
 
     fn pass_once(&mut self, stream: LogStream, ends: &mut StreamEnds, clients: &mut Clients) -> bool {
+        self.buffer.resize(READ_SIZE, 0);
         let Some(count) = ends.read(stream, &mut self.buffer) else { return false };
         let bytes = &self.buffer[..count];
         self.log.write(stream, bytes);

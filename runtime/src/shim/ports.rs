@@ -7,7 +7,6 @@
 use std::io::{self, BufRead, BufReader};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
@@ -16,7 +15,8 @@ use skep_net::{Doors, HeldPorts, HostPort, Net, NetPaths, SandboxId};
 use super::Place;
 use super::restart::Backoff;
 use crate::error::{DisplayChain, Error, Result};
-use crate::kernel::{descriptors, sys};
+use crate::kernel::descriptors;
+use crate::kernel::helper::Helper;
 use crate::records::roots::Roots;
 use crate::said;
 
@@ -107,16 +107,9 @@ impl Ports {
 fn listen(place: &Place, doors: Option<&Doors>) -> Result<UnixStream> {
     let start = || -> io::Result<UnixStream> {
         let (near, far) = UnixStream::pair()?;
-        let mut command = Command::new("/proc/self/exe");
-        command
-            .arg("__ports")
-            .args([&place.roots.root, &place.roots.run_root])
-            .args([&place.roots.cgroup_parent, &place.id])
-            .stdin(place.mounts.try_clone()?)
-            .stdout(OwnedFd::from(far))
-            .stderr(Stdio::null());
-        sys::detach::detach(&mut command, None);
-        command.status()?;
+        let helper = Helper::new("skep-ports").args(["__ports"]).args(place.roots.arguments(&place.id));
+        helper.start(Some(place.mounts.as_fd()), Some(far.as_fd()))?;
+        drop(far);
         doors.map_or(Ok(()), |doors| hand_over(&near, doors))?;
         Ok(near)
     };

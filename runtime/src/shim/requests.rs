@@ -80,8 +80,9 @@ impl Shim {
                 None
             }
             Request::Wait { .. } => None,
-            Request::Stop { signal, timeout } => {
+            Request::Stop { signal, timeout, for_removal } => {
                 self.state.stopped_by_user = true;
+                self.is_being_removed |= for_removal;
                 self.stop(*signal, *timeout);
                 self.save();
                 None

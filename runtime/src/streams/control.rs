@@ -60,7 +60,13 @@ pub(crate) enum Request {
     /// `ENDED` when the container ends; with `next`, also when it ends to be restarted.
     Wait { next: bool },
     /// `stop`: signal, patience, SIGKILL; then `ENDED`. `None` is what the container says.
-    Stop { signal: Option<i32>, timeout: Option<i64> },
+    Stop {
+        signal: Option<i32>,
+        timeout: Option<i64>,
+        /// How it has ended need not outlast a power cut.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        for_removal: bool,
+    },
     /// A signal; then `DONE`.
     Kill { signal: i32 },
     /// Freeze; then `DONE`.

@@ -222,6 +222,10 @@ fn what_docker_is_to_do_elsewhere_is_not_done_here() {
     // As docker's clients have it that talk to this node.
     let own = format!("unix://{}", node.run_root.join("docker.sock").display());
     assert_eq!(remove("DOCKER_HOST", &own), (Some(0), String::new()));
+    let other = format!("unix://{}", node.run_root.join("unusual.sock").display());
+    assert_eq!(remove("DOCKER_HOST", &other).0, Some(1));
+    let _api = skep_tests::api::Api::serve(node, "unusual").unwrap();
+    assert_eq!(remove("DOCKER_HOST", &other).0, Some(0));
 }
 
 #[test]

@@ -152,3 +152,21 @@ fn a_list_reads_what_is_known_of_a_container_once() {
     assert_eq!(node.skep(&["ps", "-q", "--no-trunc"]).ok(), containers[1]);
     node.skep(&["rm", "-f", &containers[1]]).ok();
 }
+
+#[test]
+fn the_disk_is_waited_for_only_where_a_container_has_to_outlast_a_power_cut() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["run", "--name", "first", "busybox", "true"]).ok();
+    let log = lab.directory().join("sync.strace");
+    let syncs = |arguments: &[&str]| {
+        finish(traced(node, &log, "trace=fsync,fdatasync,syncfs", arguments)).ok();
+        fs::read_to_string(&log).unwrap().matches("sync(").count()
+    };
+    assert_eq!(syncs(&["run", "--rm", "busybox", "true"]), 1);
+    // Its state, its record, and the directory that has both.
+    assert_eq!(syncs(&["create", "busybox", "true"]), 3);
+    // What is mounted onto is not made for each.
+    let id = node.skep(&["inspect", "-f", "{{.Id}}", "first"]).ok();
+    assert_eq!(fs::read_dir(node.root.join("containers").join(id).join("upper")).unwrap().count(), 0);
+}

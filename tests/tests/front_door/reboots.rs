@@ -49,6 +49,8 @@ fn leave_containers(skep: &dyn Fn(&[&str]) -> Finished) {
     up("app", &["--restart", "unless-stopped", "--link", "store:shelf"]);
     up("beside", &["--restart", "always", "--network", "container:app"]);
     up("once", &["--restart", "no"]);
+    up("passing", &["--rm"]);
+    skep(&["create", "--rm", "--name", "unborn", "box", "true"]).ok();
     up("resting", &["--restart", "unless-stopped"]);
     up("stubborn", &["--restart", "always"]);
     skep(&["stop", "-t", "0", "resting", "stubborn"]).ok();

@@ -1,50 +1,202 @@
-//! What a program that this one starts does between fork and execve.
+//! Starts a program as nobody's child, without copying the caller's memory.
 //!
-//! The caller may have any number of threads (an async server does): after the fork only system calls are made, nothing
-//! is allocated, no lock is taken.
+//! The caller may have any number of threads (an async server does), for which fork(2) takes longer than a container's start. So
+//! the new process, and one in between whose end makes it an orphan, run in the caller's memory while that waits, as with
+//! posix_spawn(3): they only make system calls, allocate nothing and take no lock.
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::io;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::ptr::null;
+use std::sync::atomic::{AtomicI32, Ordering};
+
+use nix::errno::Errno;
+use nix::sys::signal::{SigSet, SigmaskHow};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::Pid;
 
 use super::check;
-use crate::kernel::mounts::present_flags;
 
-/// Makes a process of its own of what `command` starts: nobody's child whose end would have to be waited for, in a
-/// session of its own. What the caller waits for is a process in between, which ends at once.
-///
-/// With `program`, it is also in a mount namespace of its own, in which that path is mounted read-only over itself;
-/// `command` should execute just that path.
-pub(crate) fn detach(command: &mut Command, program: Option<CString>) {
-    // In a user namespace, nobody may take away what the file system was mounted with.
-    let path = program.as_ref().and_then(|program| program.to_str().ok());
-    let flags = path.map_or(0, |path| present_flags(path).bits());
-    // SAFETY: the closure makes system calls only, on strings that were allocated before the fork.
-    unsafe { command.pre_exec(move || enter(program.as_deref(), flags)) };
+/// Of each of the two processes, in words of 16 bytes: stacks are aligned to those.
+const STACK: usize = 4096;
+
+/// What is started.
+#[derive(Debug)]
+pub(crate) struct Program {
+    pub(crate) path: CString,
+    /// Its name first.
+    pub(crate) arguments: Vec<CString>,
+    pub(crate) environment: Vec<CString>,
+    /// It is in a mount namespace of its own, where its path is mounted read-only over itself, with these flags, too.
+    pub(crate) sealed: Option<libc::c_ulong>,
 }
 
-fn enter(program: Option<&CStr>, flags: libc::c_ulong) -> io::Result<()> {
-    // The raw call: the C library's fork takes locks that another thread may have held.
-    // SAFETY: without CLONE_VM and with a null stack, clone(2) behaves as fork(2). The argument order of the last two
-    // differs between architectures, both are zero. The child goes on with system calls only.
-    let child = unsafe { libc::syscall(libc::SYS_clone, libc::SIGCHLD, 0usize, 0usize, 0usize, 0usize) };
-    if check(child)? > 0 {
-        super::exit_now(0);
+/// All that the two processes touch.
+struct Shared {
+    program: Program,
+    arguments: Vec<*const c_char>,
+    environment: Vec<*const c_char>,
+    streams: [RawFd; 3],
+    /// The signals that the caller holds back.
+    mask: SigSet,
+    /// Where the stack of the new process begins.
+    stack: *mut c_void,
+    /// Why the program was not executed; 0 if it was.
+    errno: AtomicI32,
+}
+
+/// Executes a program in a session of its own, with these standard streams, which have to be above the caller's. Returns once it
+/// is executed; nobody has to wait for its end.
+pub(crate) fn spawn(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Result<()> {
+    let pointers = |texts: &[CString]| texts.iter().map(|text| text.as_ptr()).chain([null()]).collect();
+    let mut stacks = Box::<[u128]>::new_uninit_slice(2 * STACK);
+    let bottom = stacks.as_mut_ptr();
+    // No handler of the caller's may run in its memory on behalf of another process.
+    let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+    let shared = Box::new(Shared {
+        arguments: pointers(&program.arguments),
+        environment: pointers(&program.environment),
+        program,
+        streams: streams.map(|stream| stream.as_raw_fd()),
+        mask,
+        stack: bottom.wrapping_add(STACK).cast(),
+        errno: AtomicI32::new(0),
+    });
+    let ended = lend(between, bottom.wrapping_add(2 * STACK).cast(), &shared).map(reap);
+    mask.thread_set_mask()?;
+    if matches!(ended?, Ok(WaitStatus::Signaled(..))) {
+        // The new process may still be at work in them.
+        std::mem::forget((stacks, shared));
+        return Err(io::ErrorKind::Interrupted.into());
     }
-    // SAFETY: setsid(2) takes nothing.
-    check(unsafe { libc::setsid() }.into())?;
-    let Some(program) = program else { return Ok(()) };
-    // SAFETY: unshare(2) takes an integer.
-    check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
-    mount(c"none", c"/", libc::MS_REC | libc::MS_SLAVE)?;
-    mount(program, program, libc::MS_BIND)?;
-    mount(program, program, flags | libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | libc::MS_NOSUID)
+    match shared.errno.load(Ordering::Relaxed) {
+        0 => Ok(()),
+        errno => Err(io::Error::from_raw_os_error(errno)),
+    }
+}
+
+/// Runs `work` as a child in this memory. Returns when that has executed a program, or has ended.
+fn lend(work: extern "C" fn(*mut c_void) -> c_int, stack: *mut c_void, shared: &Shared) -> io::Result<Pid> {
+    let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
+    // SAFETY: the stack is the child's alone. This thread stands still as long as the child uses it, `shared`, and what is local
+    // to the thread (errno); the child writes to nothing else.
+    let child = unsafe { libc::clone(work, stack, flags, std::ptr::from_ref(shared).cast_mut().cast()) };
+    check(child.into()).map(|_| Pid::from_raw(child))
+}
+
+/// There is nothing to wait for where the caller ignores SIGCHLD.
+fn reap(child: Pid) -> nix::Result<WaitStatus> {
+    loop {
+        match waitpid(child, None) {
+            Err(Errno::EINTR) => {}
+            ended => return ended,
+        }
+    }
+}
+
+extern "C" fn between(shared: *mut c_void) -> c_int {
+    // SAFETY: it is what `lend` was given, which outlives this process.
+    let shared = unsafe { &*shared.cast::<Shared>() };
+    lend(orphan, shared.stack, shared).map_or_else(|error| shared.fail(&error), |_| 0)
+}
+
+extern "C" fn orphan(shared: *mut c_void) -> c_int {
+    // SAFETY: it is what `lend` was given, which is there until this process has executed its program or ended.
+    let shared = unsafe { &*shared.cast::<Shared>() };
+    shared.execute().map_or_else(|error| shared.fail(&error), |()| 0)
+}
+
+impl Shared {
+    /// Tells the caller why; the result is the exit code.
+    fn fail(&self, error: &io::Error) -> c_int {
+        self.errno.store(error.raw_os_error().unwrap_or(libc::EINVAL), Ordering::Relaxed);
+        127
+    }
+
+    /// Returns only where that does not work.
+    fn execute(&self) -> io::Result<()> {
+        let path = &self.program.path;
+        // SAFETY: setsid(2) takes nothing.
+        check(unsafe { libc::setsid() }.into())?;
+        for (standard, stream) in (0..).zip(self.streams) {
+            // SAFETY: dup2(2) takes two integers, and this process has a table of descriptors of its own.
+            check(unsafe { libc::dup2(stream, standard) }.into())?;
+        }
+        if let Some(flags) = self.program.sealed {
+            // SAFETY: unshare(2) takes an integer.
+            check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
+            mount(c"none", c"/", libc::MS_REC | libc::MS_SLAVE)?;
+            mount(path, path, libc::MS_BIND)?;
+            mount(path, path, flags | libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | libc::MS_NOSUID)?;
+        }
+        forget_handlers();
+        self.mask.thread_set_mask()?;
+        // SAFETY: both lists end with a null pointer, and point to strings that `self` holds.
+        check(unsafe { libc::execve(path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr()) }.into())?;
+        Ok(())
+    }
+}
+
+/// Has every signal that is handled do what it does by itself, as it will after execve(2); SIGPIPE, which Rust ignores, too.
+fn forget_handlers() {
+    for signal in 1..=libc::SIGRTMAX() {
+        // SAFETY: all zeros are a valid `sigaction`. The first call only writes to it; the second changes this process' own table
+        // of handlers. Signals that cannot be handled are refused.
+        unsafe {
+            let mut known: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(signal, null(), &raw mut known);
+            if signal == libc::SIGPIPE || ![libc::SIG_DFL, libc::SIG_IGN].contains(&known.sa_sigaction) {
+                libc::signal(signal, libc::SIG_DFL);
+            }
+        }
+    }
 }
 
 fn mount(source: &CStr, target: &CStr, flags: libc::c_ulong) -> io::Result<()> {
     // SAFETY: both strings are NUL-terminated and outlive the call; type and data may be null with these flags.
-    let result = unsafe { libc::mount(source.as_ptr(), target.as_ptr(), std::ptr::null(), flags, std::ptr::null()) };
+    let result = unsafe { libc::mount(source.as_ptr(), target.as_ptr(), null(), flags, null()) };
     check(result.into())?;
     Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::fs::File;
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    /// What a shell at this path says.
+    fn said(path: &CStr, script: &CStr) -> io::Result<String> {
+        let arguments = [c"sh", c"-c", script].map(CStr::to_owned).to_vec();
+        let program = Program { path: path.to_owned(), arguments, environment: vec![c"A=b".to_owned()], sealed: None };
+        let (null, (reader, writer)) = (File::open("/dev/null")?, io::pipe()?);
+        spawn(program, [null.as_fd(), writer.as_fd(), writer.as_fd()])?;
+        drop(writer);
+        io::read_to_string(reader)
+    }
+
+    #[test]
+    fn a_program_leads_a_session_and_is_nobodys_child() {
+        let said = said(c"/bin/sh", c"set -- $(cat /proc/$$/stat); echo $A $(($6 == $$)) $4").unwrap();
+        let parent = said.strip_prefix("b 1 ").unwrap();
+        assert_ne!(parent.trim(), std::process::id().to_string());
+    }
+
+    #[test]
+    fn what_cannot_be_executed_is_told_and_the_callers_signals_are_as_before() {
+        let before = SigSet::thread_get_mask().unwrap();
+        assert_eq!(said(c"/nowhere", c"").unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert!(before.iter().eq(SigSet::thread_get_mask().unwrap().iter()));
+    }
+
+    #[test]
+    fn many_threads_start_programs_at_once() {
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| (0..20).for_each(|_| assert_eq!(said(c"/bin/sh", c"echo $A").unwrap(), "b\n")));
+            }
+        });
+    }
 }

@@ -8,15 +8,14 @@ pub(crate) mod helper;
 
 use std::io;
 use std::io::Write;
-use std::os::fd::OwnedFd;
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
-use std::process::Stdio;
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
-use crate::kernel::{KernelError, seal};
+use crate::kernel::KernelError;
+use crate::kernel::helper::Helper;
 use crate::records::allowed::Verb;
 use crate::runtime::Runtime;
 use crate::streams::control::{self, Begun, ExecOrder, NotBegun, kind};
@@ -116,22 +115,9 @@ impl Runtime {
     /// Starts the process behind `exec`; the socket to it.
     fn spawn_helper(&self, id: &str) -> Result<UnixStream> {
         let (ours, theirs) = UnixStream::pair().map_err(Error::system("socketpair"))?;
-        let mut command = seal::sealed().map_err(|source| Error::Exec(Box::new(source)))?;
-        command
-            .arg0("skep-exec")
-            .arg("__exec")
-            .args([&self.roots().root, &self.roots().run_root])
-            .args([&self.roots().cgroup_parent, id])
-            .current_dir("/")
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let spawned = command.spawn().and_then(|mut between| {
-            // Ours is the other end only: the helper's end shows by its end of the socket.
-            drop(command);
-            between.wait()
-        });
-        spawned.map_err(Error::system("execute the own program again"))?;
+        let helper = Helper::sealed("skep-exec").map_err(|source| Error::Exec(Box::new(source)))?;
+        let helper = helper.args(["__exec"]).args(self.roots().arguments(id));
+        helper.start(Some(theirs.as_fd()), None).map_err(Error::system("execute the own program again"))?;
         Ok(ours)
     }
 }

@@ -1,0 +1,73 @@
+//! This program once more, as a process of its own that outlives who starts it: a shim, or another of [`crate::reexec`].
+
+use std::ffi::{CString, OsStr, OsString};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use super::sys::detach::{self, Program};
+use super::{mounts, seal};
+
+/// The file that this process executes, whatever has become of its name.
+const OWN: &str = "/proc/self/exe";
+
+/// Freed memory that glibc keeps at hand is spread over the whole heap, none of which can be given back then.
+const NO_CACHE: &str = "GLIBC_TUNABLES=glibc.malloc.tcache_count=0";
+
+/// A process that is about to be started. May be used with any number of threads.
+#[derive(Debug)]
+pub(crate) struct Helper {
+    path: PathBuf,
+    /// Its name first.
+    arguments: Vec<OsString>,
+    environment: Vec<OsString>,
+    is_sealed: bool,
+}
+
+impl Helper {
+    /// One that goes by `name`, with the mounts and the environment of this process.
+    pub(crate) fn new(name: &str) -> Self {
+        let environment = seal::own_environment().into_iter().map(|entry| OsString::from_vec(entry.into_bytes()));
+        Self { path: OWN.into(), arguments: vec![name.into()], environment: environment.collect(), is_sealed: false }
+    }
+
+    /// One that is going to touch a container, and has nothing of this process' environment. It is prepared already where that can
+    /// be done from here: its file has to be the one that runs. It calls [`seal::prepare_process`] all the same.
+    ///
+    /// # Errors
+    /// Not root, or /proc cannot be read.
+    pub(crate) fn sealed(name: &str) -> super::error::Result<Self> {
+        let (path, mark) = seal::ahead()?.unzip();
+        Ok(Self {
+            is_sealed: path.is_some(),
+            path: path.unwrap_or_else(|| OWN.into()),
+            arguments: vec![name.into()],
+            environment: mark.into_iter().chain([NO_CACHE.to_owned()]).map(OsString::from).collect(),
+        })
+    }
+
+    /// Adds arguments.
+    pub(crate) fn args(mut self, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Self {
+        self.arguments.extend(arguments.into_iter().map(|argument| argument.as_ref().to_owned()));
+        self
+    }
+
+    /// Starts it with this standard input and output; what is missing is /dev/null, as its standard error is.
+    ///
+    /// # Errors
+    /// It cannot be executed.
+    pub(crate) fn start(self, input: Option<BorrowedFd<'_>>, output: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        let text = |text: OsString| CString::new(text.into_vec());
+        let program = Program {
+            // In a user namespace, nobody may take away what the file system was mounted with.
+            sealed: self.is_sealed.then(|| mounts::present_flags(&self.path.display().to_string()).bits()),
+            path: text(self.path.into())?,
+            arguments: self.arguments.into_iter().map(text).collect::<Result<_, _>>()?,
+            environment: self.environment.into_iter().map(text).collect::<Result<_, _>>()?,
+        };
+        let null = File::options().read(true).write(true).open("/dev/null")?;
+        detach::spawn(program, [input, output, None].map(|stream| stream.unwrap_or(null.as_fd())))
+    }
+}
