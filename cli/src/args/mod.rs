@@ -40,7 +40,7 @@ use clap::{Args, Parser, Subcommand};
     disable_version_flag = true,
     override_usage = "[OPTIONS] COMMAND"
 )]
-pub(crate) struct Cli {
+pub(crate) struct Cli<C: Subcommand = Command> {
     /// Flags of every command.
     #[command(flatten)]
     pub global: Global,
@@ -55,7 +55,7 @@ pub(crate) struct Cli {
     pub log_level: Option<String>,
     /// What to do.
     #[command(subcommand)]
-    pub command: Option<Command>,
+    pub command: Option<C>,
 }
 
 /// Where this node keeps its things; accepted before and after the command.
@@ -70,6 +70,23 @@ pub(crate) struct Global {
     /// Cgroup below which the containers' cgroups are made
     #[arg(long, global = true, env = "SKEP_CGROUP_PARENT", default_value = "/skep", value_name = "string")]
     pub cgroup_parent: String,
+}
+
+/// Those of [`Command`] that scripts run again and again. To make the names of all others takes a fifth of a short command's time.
+#[derive(Subcommand)]
+#[command(defer = true)]
+#[allow(dead_code, reason = "words are matched against these, and become a `Command`")]
+enum Frequent {
+    Run(Box<container::Run>),
+    Create(Box<container::Create>),
+    Start(container::Start),
+    Exec(container::Exec),
+    Ps(container::List),
+    Inspect(system::Inspect),
+    Stop(container::Stop),
+    Rm(container::Remove),
+    #[command(subcommand)]
+    Service(service::Command),
 }
 
 /// The commands, those under a noun and docker's short cuts.

@@ -12,7 +12,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, FromArgMat
 
 use super::oci::Oci;
 use super::update::Update;
-use super::{Cli, absent};
+use super::{Cli, Frequent, absent};
 
 /// What to print instead of running a command.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,10 +27,8 @@ pub(crate) struct Refusal {
 
 /// Reads a command line (the program's name first).
 pub(crate) fn parse(words: &[OsString]) -> Result<Cli, Refusal> {
-    if let Some(cli) = parse_along(words) {
-        return Ok(cli);
-    }
-    parse_whole(words)
+    let named = || parse_along(<Cli>::command(), words);
+    parse_along(Cli::<Frequent>::command(), words).or_else(named).map_or_else(|| parse_whole(words), Ok)
 }
 
 fn parse_whole(words: &[OsString]) -> Result<Cli, Refusal> {
@@ -45,10 +43,10 @@ fn parse_whole(words: &[OsString]) -> Result<Cli, Refusal> {
 
 /// Reads a command line with no more of the tree than it names: the whole one takes longer than many a command. `None` where
 /// only that can tell what is wrong, or what to print.
-fn parse_along(words: &[OsString]) -> Option<Cli> {
-    let tree = Cli::command();
+fn parse_along(tree: Command, words: &[OsString]) -> Option<Cli> {
     let (_, path) = innermost(&tree, words);
     let names: Vec<&str> = path.split(' ').skip(1).collect();
+    names.first()?;
     let matches = along(tree, &names).try_get_matches_from(words).ok()?;
     let mut inner = Some(&matches);
     for name in names {
@@ -60,7 +58,7 @@ fn parse_along(words: &[OsString]) -> Option<Cli> {
 
 /// The tree for who goes down word by word with [`below`]: of its commands there is no more than their names yet.
 pub(crate) fn root() -> Command {
-    habits(Cli::command())
+    habits(<Cli>::command())
 }
 
 /// The command below another one that a word names, with its flags.
@@ -108,7 +106,7 @@ fn is_mixed_rollback(matches: &ArgMatches) -> bool {
 
 /// The tree, with pflag's habits.
 pub(crate) fn command() -> Command {
-    bend(Cli::command(), "skep")
+    bend(<Cli>::command(), "skep")
 }
 
 fn bend(command: Command, path: &str) -> Command {
@@ -379,7 +377,8 @@ mod tests {
         let mut read = 0;
         for line in &lines {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            if let Some(part) = parse_along(&words) {
+            let trees = [Cli::<Frequent>::command(), <Cli>::command()];
+            for part in trees.into_iter().filter_map(|tree| parse_along(tree, &words)) {
                 assert_eq!(format!("{part:?}"), format!("{:?}", parse_whole(&words).unwrap()), "{line}");
                 read += 1;
             }

@@ -25,6 +25,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListContainers { all: args.all, limit, size, filters: filter::all(&args.list.filter) };
     let containers = node.engine().list_containers(&request)?;
     let now = Timestamp::now();
+    let row = if args.size || args.list.format.is_some() { row } else { short_row };
     let rows = containers.iter().map(|container| row(container, now, args.no_trunc)).collect();
     let mut columns = vec![
         ("CONTAINER ID", "ID"),
@@ -49,39 +50,54 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     ];
     let list = List { columns: &columns, more: &more, rows };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
+    // The process ends: to free them piece by piece takes as long as to print them.
+    std::mem::forget((containers, list));
     Ok(0)
+}
+
+/// A container with what the plain table shows.
+fn short_row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value {
+    let names: Vec<&str> = container.names.iter().map(|name| name.trim_start_matches('/')).collect();
+    json!({
+        "ID": if no_trunc { &container.id } else { human::short_id(&container.id) },
+        "Image": image(&container.image, no_trunc),
+        "Command": human::quote(&cut(&container.command, 20, no_trunc)),
+        "RunningFor": human::ago(created(container), now),
+        "Status": container.status,
+        "Ports": ports(&container.ports),
+        "Names": names.join(","),
+    })
 }
 
 /// A container with what templates may ask of it.
 pub(crate) fn row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value {
-    let cut = |text: &str, limit: usize| match no_trunc {
-        true => text.to_owned(),
-        false => human::ellipsis(text, limit),
-    };
-    let created = Timestamp::from_second(container.created).unwrap_or_default();
     let labels: Vec<String> = container.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let mounts: Vec<String> = container.mounts.iter().map(|mount| cut(mount_name(mount), 15)).collect();
-    let names: Vec<&str> = container.names.iter().map(|name| name.trim_start_matches('/')).collect();
+    let mounts: Vec<String> = container.mounts.iter().map(|mount| cut(mount_name(mount), 15, no_trunc)).collect();
     let networks: Vec<&str> = container.network_settings.networks.names().collect();
-    json!({
-        "ID": if no_trunc { container.id.clone() } else { human::short_id(&container.id).to_owned() },
-        "Image": image(&container.image, no_trunc),
-        "Command": human::quote(&cut(&container.command, 20)),
-        "CreatedAt": human::local_time(created),
-        "RunningFor": human::ago(created, now),
-        "Status": container.status,
-        "State": container.state,
-        "HealthStatus": container.health.as_ref().map_or("", |health| health.status.as_str()),
-        "Ports": ports(&container.ports),
-        "Names": names.join(","),
-        "Labels": labels.join(","),
-        "Label": container.labels,
-        "Mounts": mounts.join(","),
-        "LocalVolumes": container.mounts.iter().filter(|mount| mount.kind == "volume").count().to_string(),
-        "Networks": networks.join(","),
-        "Size": size(container),
-        "Platform": platform(),
-    })
+    let mut row = short_row(container, now, no_trunc);
+    for (field, value) in [
+        ("CreatedAt", json!(human::local_time(created(container)))),
+        ("State", json!(container.state)),
+        ("HealthStatus", json!(container.health.as_ref().map_or("", |health| health.status.as_str()))),
+        ("Labels", json!(labels.join(","))),
+        ("Label", json!(container.labels)),
+        ("Mounts", json!(mounts.join(","))),
+        ("LocalVolumes", json!(container.mounts.iter().filter(|mount| mount.kind == "volume").count().to_string())),
+        ("Networks", json!(networks.join(","))),
+        ("Size", json!(size(container))),
+        ("Platform", json!(platform())),
+    ] {
+        row[field] = value;
+    }
+    row
+}
+
+fn created(container: &Summary) -> Timestamp {
+    Timestamp::from_second(container.created).unwrap_or_default()
+}
+
+fn cut(text: &str, limit: usize, no_trunc: bool) -> String {
+    if no_trunc { text.to_owned() } else { human::ellipsis(text, limit) }
 }
 
 /// What it has written, and all of it where that is known.
