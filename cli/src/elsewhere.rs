@@ -1,7 +1,9 @@
 //! Where docker's clients are told to work. Who types `docker` and gets skep may mean another machine by that: what was meant
 //! for it is refused here, and never done to this one.
 
-use std::path::Path;
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 
@@ -15,6 +17,8 @@ const HERE: &str = "default";
 const SOCKET: &str = "docker.sock";
 /// Where docker has its socket, and where skep has it unless it is told otherwise.
 const PLACES: [&str; 2] = ["/run", "/run/skep"];
+/// Below the run root: the other sockets at which this node's API has answered since the boot, a line each.
+const OTHERS: &str = "docker-sockets";
 
 /// Refuses a command of docker's that is meant for another machine, or for another engine.
 ///
@@ -28,7 +32,26 @@ pub(crate) fn refuse(command: &Command, run_root: &Path) -> Result<()> {
     let session = context::environment().runtime_directory;
     let places = PLACES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
     let contexts = Contexts { current: &defaults::current_context, host_of: &defaults::host_of_context };
-    check(variable, &contexts, &places.collect::<Vec<_>>())
+    let sockets = || places.clone().map(|place| place.join(SOCKET)).chain(other_sockets(run_root)).collect();
+    check(variable, &contexts, &sockets)
+}
+
+/// Has commands take a socket for this node's, wherever it is.
+///
+/// # Errors
+/// That cannot be written down.
+pub(crate) fn own_socket(socket: &Path, run_root: &Path) -> io::Result<()> {
+    let socket = std::path::absolute(socket)?;
+    if socket == run_root.join(SOCKET) || other_sockets(run_root).contains(&socket) {
+        return Ok(());
+    }
+    skep_common::files::make_directory(run_root).map_err(|error| error.source)?;
+    let mut list = fs::File::options().create(true).append(true).open(run_root.join(OTHERS))?;
+    list.write_all(format!("{}\n", socket.display()).as_bytes())
+}
+
+fn other_sockets(run_root: &Path) -> Vec<PathBuf> {
+    fs::read_to_string(run_root.join(OTHERS)).unwrap_or_default().lines().map(PathBuf::from).collect()
 }
 
 /// Whether docker has no such command, or one that touches no machine.
@@ -62,10 +85,14 @@ struct Contexts<'a> {
 }
 
 /// As docker: the host counts before the context, and what the environment says before the file.
-fn check(variable: impl Fn(&str) -> Option<String>, contexts: &Contexts<'_>, places: &[&Path]) -> Result<()> {
+fn check(
+    variable: impl Fn(&str) -> Option<String>,
+    contexts: &Contexts<'_>,
+    sockets: &dyn Fn() -> Vec<PathBuf>,
+) -> Result<()> {
     let set = |name: &str| variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     if let Some(host) = set(HOST) {
-        if !is_here(&host, places) {
+        if !is_here(&host, &sockets()) {
             bail!(
                 "{HOST} is {host}, and skep works on the machine that it is typed on, with its own containers: unset {HOST} to \
                  mean those, or type ssh HOST skep … for another machine"
@@ -75,7 +102,7 @@ fn check(variable: impl Fn(&str) -> Option<String>, contexts: &Contexts<'_>, pla
     }
     let in_file = || Some(("docker's currentContext", (contexts.current)()?));
     let chosen = set(CONTEXT).map(|context| (CONTEXT, context)).or_else(in_file);
-    let is_own = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_here(&host, places));
+    let is_own = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_here(&host, &sockets()));
     if let Some((name, context)) =
         chosen.filter(|(_, context)| !context.is_empty() && context != HERE && !is_own(context))
     {
@@ -87,15 +114,15 @@ fn check(variable: impl Fn(&str) -> Option<String>, contexts: &Contexts<'_>, pla
     Ok(())
 }
 
-/// Whether an address is that of a socket in one of these places.
-fn is_here(address: &str, places: &[&Path]) -> bool {
+/// Whether an address is that of one of these sockets.
+fn is_here(address: &str, sockets: &[PathBuf]) -> bool {
     let Some(path) = address.strip_prefix("unix://") else { return false };
     // They are one directory.
     let plain = |path: &Path| match path.strip_prefix("/var/run") {
         Ok(rest) => Path::new("/run").join(rest),
         Err(_) => path.to_owned(),
     };
-    places.iter().any(|place| plain(&place.join(SOCKET)) == plain(Path::new(path)))
+    sockets.iter().any(|socket| plain(socket) == plain(Path::new(path)))
 }
 
 #[cfg(test)]
@@ -110,14 +137,14 @@ mod tests {
     fn said(variables: &[(&str, &str)], file: Option<&str>) -> Option<String> {
         let variable =
             |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
-        let places = ["/run", "/run/skep", "/srv/n1", "/var/run/n2"].map(Path::new);
+        let sockets = ["/run", "/run/skep", "/srv/n1", "/var/run/n2"].map(|place| Path::new(place).join(SOCKET));
         let host_of = |context: &str| match context {
             "rootless" => Some("unix:///srv/n1/docker.sock".to_owned()),
             "prod" => Some("ssh://prod".to_owned()),
             _ => None,
         };
         let contexts = Contexts { current: &|| file.map(str::to_owned), host_of: &host_of };
-        check(variable, &contexts, &places).err().map(|error| error.to_string())
+        check(variable, &contexts, &|| sockets.to_vec()).err().map(|error| error.to_string())
     }
 
     #[test]

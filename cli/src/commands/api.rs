@@ -4,11 +4,14 @@
 //! nobody has been there for a while, and is started again with the next client.
 
 use std::fs;
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
+use nix::sys::socket::{UnixAddr, getsockname};
 use nix::unistd::getppid;
 use skep_api::{Listening, TcpClients, Terms, TlsFiles};
 use skep_common::duration::given;
@@ -20,6 +23,7 @@ use super::image::build::buildkit;
 use super::{agent, swarm};
 use crate::args::system::Api;
 use crate::context::{self, Node};
+use crate::elsewhere;
 use crate::parse::listen::Address;
 
 /// How long nobody has to be there.
@@ -50,6 +54,7 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
     if listening.is_empty() {
         listening.push(Listening::Unix(node.engine().roots().run_root.join("docker.sock")));
     }
+    own_sockets(node, &listening);
     let served = skep_api::Node {
         engine: node.engine().clone(),
         program: swarm::agent_program(node)?,
@@ -63,6 +68,22 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
         Ok(skep_api::serve(served, listening, &terms, stop).await?)
     })?;
     Ok(0)
+}
+
+/// Whoever has `DOCKER_HOST` name one of them means this node by it, also where he types `skep`.
+fn own_sockets(node: &Node, listening: &[Listening]) {
+    let run_root = &node.engine().roots().run_root;
+    let path = |listening: &Listening| match listening {
+        // One at which somebody answers stays his.
+        Listening::Unix(path) => UnixStream::connect(path).is_err().then(|| path.clone()),
+        Listening::Open(socket) => Some(getsockname::<UnixAddr>(socket.as_raw_fd()).ok()?.path()?.to_owned()),
+        Listening::Tcp(_) => None,
+    };
+    for socket in listening.iter().filter_map(path) {
+        if let Err(error) = elsewhere::own_socket(&socket, run_root) {
+            tracing::warn!(socket = %socket.display(), %error, "commands will take it for another engine's");
+        }
+    }
 }
 
 /// Returns when this process is told to end.

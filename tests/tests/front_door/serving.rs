@@ -49,7 +49,8 @@ fn systemd_opens_the_socket_and_the_server_leaves_after_its_last_client() {
     drop(client);
     served.finish(Duration::from_secs(60)).unwrap().ok();
     assert!(socket.exists(), "it is systemd's");
-    node.skep(&["rm", &container]).ok();
+    let host = format!("unix://{}", socket.display());
+    finish(node.command(&["rm", &container]).env("DOCKER_HOST", host)).ok();
 }
 
 /// The processes that serve a node's API.
