@@ -2,6 +2,7 @@
 //! take of memory.
 
 use std::path::PathBuf;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -26,6 +27,8 @@ const LIST: &str = "ps of 100";
 const VERSION: &str = "--version";
 /// So often what takes little time is done in each turn.
 const SHORT: usize = 5;
+/// After so long, what was started last has come to rest.
+const REST: Duration = Duration::from_secs(1);
 const PROMISED: [(&str, Promise); 11] = [
     (PLAIN, Promise::Part("crun", 0.8)),
     (BRIDGED, Promise::Part("docker", 0.1)),
@@ -140,6 +143,7 @@ fn memory(contenders: &[Contender], table: &mut Table) -> Result<()> {
         for name in &names {
             contender.start_sleeper(name)?;
         }
+        sleep(REST);
         let bytes = memory_per_container(&contender.belongs, helper, FEW)
             .with_context(|| format!("memory of {}", contender.name))?;
         table.add_bytes(MEMORY_OF_FEW, contender.name, bytes);
@@ -159,6 +163,7 @@ fn crowds(contenders: &[Contender], table: &mut Table, rounds: usize) -> Result<
         for contender in turns(contenders, round).filter(quick) {
             let started = side_by_side(MANY, |number| detached(contender, &name(number)).map(drop))?;
             table.add(MANY_STARTED, contender.name, started);
+            sleep(REST);
             for _ in 0..SHORT {
                 table.add(VERSION, contender.name, timed(&mut contender.direct(&["--version"]))?);
                 table.add(LIST, contender.name, timed(&mut contender.direct(&["ps"]))?);

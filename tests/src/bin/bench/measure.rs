@@ -64,6 +64,11 @@ pub(crate) fn pss(pid: i32) -> u64 {
     told(&format!("/proc/{pid}/smaps_rollup"), "Pss:")
 }
 
+/// What of that no file holds, in bytes: the rest is code, which the kernel takes back when it needs room.
+pub(crate) fn anonymous(pid: i32) -> u64 {
+    told(&format!("/proc/{pid}/smaps_rollup"), "Anonymous:")
+}
+
 /// The memory of a process in bytes, with all that it shares; 0 for one that is gone.
 pub(crate) fn resident(pid: i32) -> u64 {
     told(&format!("/proc/{pid}/status"), "VmRSS:")

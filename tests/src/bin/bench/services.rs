@@ -8,7 +8,7 @@ use skep_tests::program::run;
 use skep_tests::{Lab, Node, swarm};
 
 use crate::contender::{self, Contender};
-use crate::measure::{Promise, Table, pss, side_by_side, timed};
+use crate::measure::{Promise, Table, anonymous, pss, side_by_side, timed};
 
 const ONE: &str = "create to 1 running";
 const FIFTY: &str = "create to 50 running";
@@ -82,12 +82,16 @@ fn live(contender: &Contender, image: &str, table: &mut Table) -> Result<()> {
 fn memory() -> Result<()> {
     let lab = Lab::new(3)?;
     swarm::form(&lab, 3);
-    // An agent that has just begun is not idle.
-    thread::sleep(Duration::from_secs(5));
+    // An agent that has just begun is not idle. Once a minute it gives back what it does not need: this is half way between two
+    // such times.
+    thread::sleep(Duration::from_secs(93));
     let print = |what: &str, promised| {
         for node in &lab.nodes {
-            let bytes: u64 = node.agents().into_iter().map(pss).sum();
-            println!("agent of {}, {what}: {} KiB; at most {promised} MiB are promised", node.name, bytes / 1024);
+            let [all, own] = [pss, anonymous].map(|bytes| node.agents().into_iter().map(bytes).sum::<u64>() / 1024);
+            println!(
+                "agent of {}, {what}: {all} KiB, {own} of them its own; at most {promised} MiB are promised",
+                node.name
+            );
         }
     };
     print("idle", 8);
