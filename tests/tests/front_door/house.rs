@@ -192,6 +192,22 @@ fn readme_and_architecture_name_what_exists() {
     }
 }
 
+#[test]
+fn the_links_of_the_documents_lead_somewhere_and_readme_to_every_page() {
+    let pages = fs::read_dir(repository().join("docs")).unwrap();
+    let pages: Vec<String> = pages.map(|page| format!("docs/{}", page.unwrap().file_name().display())).collect();
+    for page in &pages {
+        assert!(read("README.md").contains(&format!("]({page})")), "README does not lead to {page}");
+    }
+    for page in pages.iter().map(String::as_str).chain(["README.md", "ARCHITECTURE.md", "CHANGELOG.md"]) {
+        let text = read(page);
+        let targets = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
+        for target in targets.filter(|target| !target.is_empty() && !target.contains("://")) {
+            assert!(repository().join(page).with_file_name(target).exists(), "{page} leads to {target}");
+        }
+    }
+}
+
 /// `a/{b,c}/d` → `a/b/d`, `a/c/d`.
 fn alternatives(path: &str) -> Vec<String> {
     let Some((before, rest)) = path.split_once('{') else { return vec![path.to_owned()] };
