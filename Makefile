@@ -79,6 +79,7 @@ bench: build ## against docker, podman, crun and runc, and what is promised; a p
 	$(BUILD) -p skep-cli -p skep-engine -p skep-net --example writes --example changes
 	@# As users have it: more of a file is in memory as long as it is where the linker has written it.
 	install -D "$(SKEP_BIN)" "$(TARGET)/bench/skep"
+	install -D -t "$(TARGET)/bench/examples" "$(dir $(RELEASE))examples/"{writes,changes}
 	SKEP_BIN="$(TARGET)/bench/skep" $(if $(ROUNDS),SKEP_BENCH_ROUNDS=$(ROUNDS)) $(if $(MIB),SKEP_BENCH_MIB=$(MIB)) \
 		"$(TARGET)/$(TRIPLE)/debug/skep-bench" $(ONLY)
 
