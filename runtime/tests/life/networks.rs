@@ -122,7 +122,9 @@ fn containers_of_a_network_find_each_other(node: &Node) {
     // The shim of the second one does not keep the first one's namespace.
     let shim = node.state(&bee).shim.unwrap().pid;
     let mounts = std::fs::read_to_string(format!("/proc/{shim}/mountinfo")).unwrap();
-    assert_eq!(mounts.lines().filter(|line| line.contains(" nsfs ") && line.contains("/netns/")).count(), 1);
+    // Those that other nodes of this machine make later come and go in it as they do on the host.
+    let of_node = |line: &&str| line.contains(" nsfs ") && line.contains(node.directory.path().to_str().unwrap());
+    assert_eq!(mounts.lines().filter(of_node).count(), 1, "{mounts}");
     let resolv = String::from_utf8(node.exec(&bee, &["cat", "/etc/resolv.conf"]).stdout).unwrap();
     assert!(resolv.starts_with("nameserver 127.0.0.11\n"), "{resolv}");
     for name in ["flower", "alias"] {
