@@ -1,9 +1,11 @@
-//! What it costs a node to learn of one more backend, among so many services with ten backends each: netlink messages and
-//! time, the median of some changes. Needs root; keeps to a network namespace of its own.
+//! What it costs a node to learn of a backend more or less, and of a service more, among so many services with ten backends
+//! each: netlink messages and time, the medians of some changes. Needs root; keeps to a network namespace of its own.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "a program of its own")]
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use nix::sched::{CloneFlags, unshare};
@@ -61,7 +63,7 @@ fn intent(networks: &[Overlay; 2], services: u32) -> Result<NodeIntent, Box<dyn 
                 masquerade: false,
             };
             intent.services.push(ServiceIntent {
-                id: ServiceId::new(format!("s{service}"))?,
+                id: service_id(service)?,
                 name: format!("service-{service}"),
                 aliases: Vec::new(),
                 network: network.id.clone(),
@@ -71,23 +73,28 @@ fn intent(networks: &[Overlay; 2], services: u32) -> Result<NodeIntent, Box<dyn 
                 ports: if ingress { vec![port] } else { Vec::new() },
             });
             for backend in 0..BACKENDS {
-                intent.endpoints.push(endpoint(network, service, services + 512 + service * BACKENDS + backend)?);
+                intent.endpoints.push(endpoint(network, service, 4096 + service * BACKENDS + backend)?);
             }
         }
     }
     Ok(intent)
 }
 
-fn endpoint(network: &Overlay, service: u32, number: u32) -> Result<OverlayEndpoint, Box<dyn Error>> {
-    Ok(OverlayEndpoint {
+/// As long as a swarm's.
+fn service_id(number: u32) -> Result<ServiceId, skep_net::Error> {
+    ServiceId::new(format!("{number:x<25}"))
+}
+
+fn endpoint(network: &Overlay, service: u32, number: u32) -> Result<Arc<OverlayEndpoint>, Box<dyn Error>> {
+    Ok(Arc::new(OverlayEndpoint {
         network: network.id.clone(),
         address: network.address(number),
         node_address: OTHER,
-        service: Some(ServiceId::new(format!("s{service}"))?),
+        service: Some(service_id(service)?),
         serving: true,
         draining: false,
         names: vec![format!("service-{service}.{number}")],
-    })
+    }))
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -96,28 +103,55 @@ fn main() -> Result<(), Box<dyn Error>> {
         Overlay { id: NetworkId::new("app")?, first: Ipv4Addr::new(10, 1, 0, 0).into() },
         Overlay { id: NetworkId::new("ingress")?, first: Ipv4Addr::new(10, 2, 0, 0).into() },
     ];
-    println!("{:>9} {:>9} {:>9}", "services", "messages", "ms");
+    println!("{:>9} {:>22} {:>22} {:>22}", "services", "a backend more", "a backend less", "a service more");
     for services in [10, 100, 1000] {
         let directory = tempfile::tempdir_in("/var/tmp")?;
         let net = Net::open(NetPaths::new(directory.path().join("root"), directory.path().join("run")))?;
-        let mut intent = intent(&networks, services)?;
-        let first = net.apply_node(&intent)?;
-        if let Some(failure) = first.failures.into_iter().next() {
+        // The services that come later wait here.
+        let all = intent(&networks, services + CHANGES)?;
+        let ids = (0..services).map(service_id).collect::<Result<BTreeSet<_>, _>>()?;
+        let mut intent = all.clone();
+        intent.services.retain(|service| ids.contains(&service.id));
+        intent.endpoints.retain(|endpoint| endpoint.service.as_ref().is_some_and(|id| ids.contains(id)));
+        if let Some(failure) = net.apply_node(&intent)?.failures.into_iter().next() {
             return Err(failure.error.into());
         }
-        let mut costs = Vec::new();
-        for change in 0..CHANGES {
+        let more = cost(&net, &mut intent, |intent, change| {
             for network in &networks {
                 intent.endpoints.push(endpoint(network, services / 2, 60_000 + change)?);
             }
-            let begun = Instant::now();
-            let report = net.apply_node(&intent)?;
-            costs.push((begun.elapsed().as_micros(), report.messages));
-        }
-        costs.sort_unstable();
-        let (time, messages) = costs[costs.len() / 2];
-        println!("{services:>9} {messages:>9} {:>9.1}", time as f64 / 1000.0);
+            Ok(())
+        })?;
+        let less = cost(&net, &mut intent, |intent, _| {
+            intent.endpoints.truncate(intent.endpoints.len() - networks.len());
+            Ok(())
+        })?;
+        let service = cost(&net, &mut intent, |intent, change| {
+            let id = service_id(services + change)?;
+            intent.services.extend(all.services.iter().filter(|service| service.id == id).cloned());
+            intent.endpoints.extend(all.endpoints.iter().filter(|it| it.service.as_ref() == Some(&id)).cloned());
+            Ok(())
+        })?;
+        println!("{services:>9} {more:>22} {less:>22} {service:>22}");
         net.teardown_node()?;
     }
     Ok(())
+}
+
+/// What it takes to apply the intent after each of some changes, in words.
+fn cost(
+    net: &Net,
+    intent: &mut NodeIntent,
+    change: impl Fn(&mut NodeIntent, u32) -> Result<(), Box<dyn Error>>,
+) -> Result<String, Box<dyn Error>> {
+    let mut costs = Vec::new();
+    for number in 0..CHANGES {
+        change(intent, number)?;
+        let begun = Instant::now();
+        let report = net.apply_node(intent)?;
+        costs.push((begun.elapsed(), report.messages));
+    }
+    costs.sort_unstable();
+    let (time, messages) = costs[costs.len() / 2];
+    Ok(format!("{messages} messages, {:.1} ms", time.as_secs_f64() * 1000.0))
 }

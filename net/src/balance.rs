@@ -7,7 +7,6 @@
 //! kernel: `is_for_rules` says which, and why.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -278,14 +277,7 @@ const PLACES: u32 = 256;
 
 /// The backend of each part: of all that serve, the one that this part likes best, on every node.
 fn places(backends: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
-    let liking = |place: u32, backend: &Ipv4Addr| {
-        let mut digest = Digest::default();
-        (place, backend.octets()).hash(&mut digest);
-        // Addresses in a row have digests in a row: mixed as SplitMix64 does, each is as likely to be the largest.
-        let mixed = (digest.finish() ^ (digest.finish() >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    };
+    let liking = |place: u32, backend: &Ipv4Addr| Digest::mixed(&(place, backend.octets()));
     (0..PLACES).filter_map(|place| backends.iter().copied().max_by_key(|backend| liking(place, backend))).collect()
 }
 

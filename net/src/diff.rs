@@ -108,6 +108,14 @@ pub(crate) enum Op {
         /// What is there, if that is known: then only what differs is changed.
         before: Option<Arc<Ruleset>>,
     },
+    /// Changes a part of a table, of whose other chains and elements nothing is said.
+    AmendFirewall {
+        place: Place,
+        before: Arc<Ruleset>,
+        ruleset: Arc<Ruleset>,
+        /// Of the whole table as it is; `None`: the kernel is asked.
+        digest: Option<u64>,
+    },
     SetSealing {
         place: Place,
         sealing: Sealing,
@@ -164,6 +172,7 @@ impl Op {
             | Self::SetForwarding { place, .. }
             | Self::SetSysctls { place, .. }
             | Self::SetFirewall { place, .. }
+            | Self::AmendFirewall { place, .. }
             | Self::SetSealing { place, .. }
             | Self::AddService { place, .. }
             | Self::SetBalance { place, .. }
@@ -196,6 +205,7 @@ impl Op {
             | Self::RemoveFirewall { .. }
             | Self::SetSysctls { .. }
             | Self::SetFirewall { .. }
+            | Self::AmendFirewall { .. }
             | Self::SetSealing { .. }
             | Self::AddService { .. }
             | Self::SetBalance { .. }

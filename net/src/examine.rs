@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use skep_common::error::chain_of;
-use skep_common::files::{FileError, load, remove_replaced};
+use skep_common::files::{FileError, remove_replaced};
 
 use crate::error::{Error, Result};
 use crate::intent::OverlayIntent;
@@ -33,7 +33,7 @@ impl Net {
             if repair {
                 firewalld::let_through(&plan::bridges_in_use(&self.state()?));
             }
-            if let Some(record) = load::<NodeRecord>(&self.paths.node())? {
+            if let Some(record) = self.node()? {
                 findings.extend(nodes_of_one_address(&record));
                 findings.extend(clashes(&record, &self.surroundings(record.intent.data_path_address)?.routes));
                 findings.extend(self.mesh_over_ipv6(&record)?);
@@ -184,7 +184,7 @@ impl Net {
     /// # Errors
     /// It cannot be tried.
     pub fn try_checksums(&self) -> Result<bool> {
-        let Some(record) = load::<NodeRecord>(&self.paths.node())? else { return Ok(false) };
+        let Some(record) = self.node()? else { return Ok(false) };
         let are_spoilt = self.are_checksums_spoilt(&record)?;
         if are_spoilt == Some(true) {
             tracing::warn!(

@@ -6,7 +6,7 @@
 //! ROOT/networks/.checksums       there once something below the overlays was found to spoil checksums
 //! RUN_ROOT/net/sandboxes/<id>.json   what each container asked for and got
 //! RUN_ROOT/net/known.json        what one list has read of them, for the next
-//! RUN_ROOT/net/node.json         the node intent applied last
+//! RUN_ROOT/net/node.json         the node intent applied last; node.amended: the endpoints that have changed since
 //! RUN_ROOT/net/forwarding        there once forwarding was switched on for containers; -ipv6: that of IPv6
 //! RUN_ROOT/net/unguarded         there once the kernel has refused rules for bridges
 //! RUN_ROOT/net/warned            there once somebody was told of what keeps containers' traffic back
@@ -15,7 +15,7 @@
 //! RUN_ROOT/net/.waiting          shared by those who wait for that lock
 //! RUN_ROOT/net/uplink.json       the program that leads an ordinary user's containers out; .uplink: its lock
 //! RUN_ROOT/netns/<name>          bind-mounted network namespaces
-//! RUN_ROOT/dns/<network>.json    DNS records, read by the shims
+//! RUN_ROOT/dns/<network>.json    DNS records, read by the shims; <network>.amended: those that have changed since
 //! ```
 //!
 //! Invariants: a file is replaced by rename, never edited; it is written before the kernel is

@@ -5,7 +5,6 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use skep_common::files::load;
 
 use crate::error::{Error, Result};
 use crate::ids::NetworkId;
@@ -151,8 +150,7 @@ impl Net {
     /// # Errors
     /// When the record cannot be read.
     pub fn overlays(&self) -> Result<Vec<OverlayIntent>> {
-        let node: Option<NodeRecord> = load(&self.paths.node())?;
-        let mut networks = node.map(|node| node.intent.networks).unwrap_or_default();
+        let mut networks = self.node()?.map(|node| node.intent.networks.clone()).unwrap_or_default();
         networks.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(networks)
     }

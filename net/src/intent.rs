@@ -4,9 +4,10 @@
 //! these types only. Invariant: ids are checked when they are made, the rest by `validate`, so that
 //! nothing can be planned from an intent that contradicts itself.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
@@ -235,7 +236,15 @@ pub struct OverlayEndpoint {
     pub names: Vec<String>,
 }
 
+/// What tells endpoints apart: their network and their address.
+pub(crate) type EndpointKey = (NetworkId, Ipv4Addr);
+
 impl OverlayEndpoint {
+    /// What tells it from others, and orders them.
+    pub(crate) fn key(&self) -> (&NetworkId, Ipv4Addr) {
+        (&self.network, self.address)
+    }
+
     /// Whether it answers those that it has: of a task that is neither serving nor draining, the node is down.
     pub(crate) fn is_there(&self) -> bool {
         self.service.is_none() || self.serving || self.draining
@@ -298,6 +307,13 @@ pub struct ServiceIntent {
     pub ports: Vec<PublishedPort>,
 }
 
+impl ServiceIntent {
+    /// What tells it from others, and orders them.
+    pub(crate) fn key(&self) -> (&NetworkId, &ServiceId) {
+        (&self.network, &self.id)
+    }
+}
+
 /// A key for AES-GCM in ESP: 16 octets for AES, and 4 of salt (RFC 4106, section 8.1).
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Seal(pub [u8; 20]);
@@ -354,9 +370,9 @@ pub struct NodeIntent {
     /// Overlays that are to be on this node.
     #[serde(default)]
     pub networks: Vec<OverlayIntent>,
-    /// Everybody on these overlays, here and elsewhere.
+    /// Everybody on these overlays, here and elsewhere. Those that one intent shares with the one before cost next to nothing.
     #[serde(default)]
-    pub endpoints: Vec<OverlayEndpoint>,
+    pub endpoints: Vec<Arc<OverlayEndpoint>>,
     /// Services on these overlays.
     #[serde(default)]
     pub services: Vec<ServiceIntent>,
@@ -383,19 +399,53 @@ impl NodeIntent {
 
     /// Leaves out what is nowhere on this node: endpoints and services of networks that are not
     /// listed. Of two endpoints with one address, as there may be while a task follows another,
-    /// the serving one stays, else the later.
-    pub(crate) fn without_strays(mut self) -> Self {
-        let listed: BTreeSet<NetworkId> = self.networks.iter().map(|network| network.id.clone()).collect();
-        self.services.retain(|service| listed.contains(&service.network));
-        let mut kept: BTreeMap<(NetworkId, Ipv4Addr), OverlayEndpoint> = BTreeMap::new();
-        for endpoint in self.endpoints.into_iter().filter(|endpoint| listed.contains(&endpoint.network)) {
-            let key = (endpoint.network.clone(), endpoint.address);
-            if endpoint.serving || !kept.get(&key).is_some_and(|other| other.serving) {
-                kept.insert(key, endpoint);
+    /// the serving one stays, else the later. Endpoints and services are in the order of their keys then.
+    pub(crate) fn without_strays(&self) -> Self {
+        let mut listed: BTreeMap<&NetworkId, Vec<_>> = self.networks.iter().map(|it| (&it.id, Vec::new())).collect();
+        let services = self.services.iter().filter(|service| listed.contains_key(&service.network));
+        let mut services: Vec<ServiceIntent> = services.cloned().collect();
+        services.sort_by(|one, other| one.key().cmp(&other.key()));
+        for run in self.endpoints.chunk_by(|one, next| one.network == next.network) {
+            if let Some(on_it) = run.first().and_then(|first| listed.get_mut(&first.network)) {
+                on_it.extend(run.iter().map(|endpoint| (endpoint.address.to_bits(), endpoint.serving, endpoint)));
             }
         }
-        self.endpoints = kept.into_values().collect();
-        self
+        let mut endpoints = Vec::with_capacity(self.endpoints.len());
+        for mut on_it in listed.into_values() {
+            on_it.sort_by_key(|(address, serving, _)| (*address, *serving));
+            let kept = on_it.chunk_by(|one, next| one.0 == next.0).filter_map(<[_]>::last);
+            endpoints.extend(kept.map(|(_, _, endpoint)| Arc::clone(endpoint)));
+        }
+        Self { endpoints, services, ..self.frame() }
+    }
+
+    /// The same with nobody on its networks.
+    pub(crate) fn frame(&self) -> Self {
+        Self {
+            node_id: self.node_id.clone(),
+            networks: self.networks.clone(),
+            endpoints: Vec::new(),
+            services: Vec::new(),
+            sealed: self.sealed.clone(),
+            ..*self
+        }
+    }
+
+    /// Everybody on a network, of an intent without strays.
+    pub(crate) fn endpoints_on(&self, network: &NetworkId) -> &[Arc<OverlayEndpoint>] {
+        let (_, rest) = self.endpoints.split_at(self.endpoints.partition_point(|it| it.network < *network));
+        rest.split_at(rest.partition_point(|it| it.network == *network)).0
+    }
+
+    /// Who has an address, in an intent without strays.
+    pub(crate) fn endpoint(&self, network: &NetworkId, address: Ipv4Addr) -> Option<&OverlayEndpoint> {
+        let place = self.endpoints.binary_search_by(|endpoint| endpoint.key().cmp(&(network, address))).ok()?;
+        self.endpoints.get(place).map(Arc::as_ref)
+    }
+
+    /// A service on a network, in an intent without strays.
+    pub(crate) fn service(&self, network: &NetworkId, id: &ServiceId) -> Option<&ServiceIntent> {
+        self.services.get(self.services.binary_search_by(|service| service.key().cmp(&(network, id))).ok()?)
     }
 
     /// The same with one network more, as it is in another intent, with all that is on it.
@@ -407,14 +457,12 @@ impl NodeIntent {
         more
     }
 
-    /// Whether somebody who may have connections is not there any more in `after`, or gets nothing new.
+    /// Whether somebody who may have connections is not there any more in `after`, which has no strays, or gets nothing new.
     pub(crate) fn loses_endpoints(&self, after: &Self) -> bool {
-        !self.present().is_subset(&after.present())
-    }
-
-    fn present(&self) -> HashSet<(&str, Ipv4Addr, bool)> {
-        let present = self.endpoints.iter().filter(|endpoint| endpoint.is_there());
-        present.map(|endpoint| (endpoint.network.as_str(), endpoint.address, endpoint.serving)).collect()
+        self.endpoints.iter().filter(|endpoint| endpoint.is_there()).any(|endpoint| {
+            let now = after.endpoint(&endpoint.network, endpoint.address);
+            now.is_none_or(|now| !now.is_there() || endpoint.serving && !now.serving)
+        })
     }
 
     /// Checks that networks, endpoints and services fit together.
@@ -438,42 +486,58 @@ impl NodeIntent {
         if self.networks.iter().filter(|network| network.ingress).count() > 1 {
             return invalid("node", "there are two ingress networks");
         }
-        let mut addresses = BTreeSet::new();
-        for endpoint in &self.endpoints {
-            let reason = match networks.get(&endpoint.network) {
-                None => "its network is not listed",
-                Some(network) if network.subnet_of(endpoint.address).is_none() => {
-                    "it is outside of its network's subnet"
-                }
-                Some(_) if !addresses.insert((&endpoint.network, endpoint.address)) => "the address is listed twice",
-                Some(_) => continue,
+        self.validate_endpoints(&networks)?;
+        self.validate_services(&networks)
+    }
+
+    fn validate_endpoints(&self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
+        let refuse = |address: Ipv4Addr, reason| invalid(&format!("endpoint {address}"), reason);
+        let mut taken: BTreeMap<&NetworkId, Vec<u32>> = BTreeMap::new();
+        for run in self.endpoints.chunk_by(|one, next| one.network == next.network) {
+            let Some(first) = run.first() else { continue };
+            let Some(network) = networks.get(&first.network) else {
+                return refuse(first.address, "its network is not listed");
             };
-            return invalid(&format!("endpoint {}", endpoint.address), reason);
+            let subnets: Vec<Ipv4Net> = network.subnets().map(|(subnet, _)| subnet).collect();
+            let addresses = run.iter().map(|endpoint| endpoint.address);
+            if let Some(address) = addresses.clone().find(|it| !subnets.iter().any(|subnet| subnet.contains(it))) {
+                return refuse(address, "it is outside of its network's subnet");
+            }
+            taken.entry(&first.network).or_default().extend(addresses.map(Ipv4Addr::to_bits));
         }
-        let (mut services, mut published) = (BTreeSet::new(), BTreeSet::new());
+        let twice = taken.into_values().find_map(twice);
+        twice.map_or(Ok(()), |address| refuse(address.into(), "the address is listed twice"))
+    }
+
+    fn validate_services(&self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
+        let refuse = |service: &ServiceIntent, reason: &str| invalid(&format!("service {}", service.name), reason);
+        let repeated = twice(self.services.iter().map(ServiceIntent::key).collect());
+        let mut published = BTreeSet::new();
         for service in &self.services {
-            let subject = format!("service {}", service.name);
             let Some(network) = networks.get(&service.network) else {
-                return invalid(&subject, "its network is not listed");
+                return refuse(service, "its network is not listed");
             };
-            if !services.insert((&service.id, &service.network)) {
-                return invalid(&subject, "it is listed twice on one network");
+            if repeated == Some(service.key()) {
+                return refuse(service, "it is listed twice on one network");
             }
             if !service.ports.is_empty() && !network.ingress {
-                return invalid(&subject, "ports are published on a network that is not the ingress network");
+                return refuse(service, "ports are published on a network that is not the ingress network");
             }
             if service.vip.is_some_and(|vip| network.subnet_of(vip).is_none()) {
-                return invalid(&subject, "its virtual address is outside of its network's subnet");
+                return refuse(service, "its virtual address is outside of its network's subnet");
             }
-            for port in &service.ports {
-                if !published.insert((port.protocol, port.published)) {
-                    let reason = format!("port {}/{} is published twice", port.published, port.protocol);
-                    return invalid(&subject, &reason);
-                }
+            if let Some(port) = service.ports.iter().find(|port| !published.insert((port.protocol, port.published))) {
+                return refuse(service, &format!("port {}/{} is published twice", port.published, port.protocol));
             }
         }
         Ok(())
     }
+}
+
+/// One that is there more than once. They mostly come in order, which makes this one pass.
+fn twice<T: Ord + Copy>(mut all: Vec<T>) -> Option<T> {
+    all.sort_unstable();
+    all.iter().zip(all.iter().skip(1)).find(|(one, next)| one == next).map(|(one, _)| *one)
 }
 
 impl OverlayIntent {

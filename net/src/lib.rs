@@ -14,6 +14,7 @@
 
 pub mod dns;
 
+mod amended;
 mod apply;
 mod balance;
 mod closing;

@@ -481,6 +481,9 @@ impl Linux {
             Op::RemoveForwarding { place, link, mac, node } => self.forwarding(place, link, *mac, *node, false),
             Op::SetSysctls { place, values } => self.set_sysctls(place, values),
             Op::SetFirewall { place, ruleset, before } => self.set_firewall(place, ruleset, before.as_deref()),
+            Op::AmendFirewall { place, before, ruleset, digest } => {
+                self.amend_firewall(place, before, ruleset, *digest)
+            }
             Op::RemoveFirewall { place, layer } => {
                 let socket = self.socket(place, Protocol::Netfilter)?;
                 table::remove(socket, *layer).map_err(|failure| table_error(place, failure))
@@ -502,7 +505,7 @@ impl Linux {
 
     fn set_firewall(&mut self, place: &Place, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
         let socket = self.socket(place, Protocol::Netfilter)?;
-        if before.is_some_and(|before| change::change(socket, before, ruleset)) {
+        if before.is_some_and(|before| change::change(socket, before.digest(), before, ruleset)) {
             return Ok(());
         }
         let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
@@ -517,6 +520,22 @@ impl Linux {
         };
         tracing::warn!(%refused.source, "this kernel has no {missing}");
         Ok(std::fs::write(&marker, []).map_err(FileError::context("write", marker))?)
+    }
+
+    fn amend_firewall(
+        &mut self,
+        place: &Place,
+        before: &Ruleset,
+        ruleset: &Ruleset,
+        digest: Option<u64>,
+    ) -> Result<()> {
+        let socket = self.socket(place, Protocol::Netfilter)?;
+        let failed = |source| Error::Firewall { place: place.to_string(), detail: "some rules".to_owned(), source };
+        let digest = digest.map_or_else(|| table::digest(socket, ruleset.layer), |known| Ok(Some(known)));
+        match digest.map_err(failed)? {
+            Some(digest) if change::change(socket, digest, before, ruleset) => Ok(()),
+            _ => Err(failed(std::io::Error::other("the table is not as it was known to be"))),
+        }
     }
 
     fn neighbour(&mut self, place: &Place, link: &str, address: IpAddr, mac: MacAddress, set: bool) -> Result<()> {

@@ -3,7 +3,7 @@
 //! Used by plan and observe. Invariant: the same id gives the same name for ever, so that a killed
 //! command's leftovers are found again by name and nothing that another program made is touched.
 
-use std::hash::Hasher;
+use std::hash::{Hash, Hasher};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::ids::{MacAddress, NetworkId, SandboxId};
@@ -80,6 +80,17 @@ pub(crate) struct Digest(u64);
 impl Default for Digest {
     fn default() -> Self {
         Self(0xcbf2_9ce4_8422_2325)
+    }
+}
+
+impl Digest {
+    /// That of a value, mixed as SplitMix64 does: by themselves, values in a row have digests in a row.
+    pub(crate) fn mixed(value: &impl Hash) -> u64 {
+        let mut digest = Self::default();
+        value.hash(&mut digest);
+        let mixed = (digest.0 ^ (digest.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
     }
 }
 

@@ -98,7 +98,7 @@ impl Net {
 
     /// Everything that is known on disk.
     pub(crate) fn state(&self) -> Result<State> {
-        Ok(State { node: load(&self.paths.node())?, ..self.state_without_node()? })
+        Ok(State { node: self.node()?, ..self.state_without_node()? })
     }
 
     /// The same for who knows the node's record.
@@ -296,7 +296,7 @@ impl Net {
         change(&mut record);
         files::store_volatile(&path, &record)?;
         // Other containers have no part in them.
-        let state = State { node: load(&self.paths.node())?, ..State::default() };
+        let state = State { node: self.node()?, ..State::default() };
         let place = Place::Named(names::sandbox_namespace(id));
         let ipv4 = plan::sandbox_firewall(&state, &record).and_then(|firewall| firewall.ruleset).unwrap_or_default();
         let ipv6 = plan::sandbox_firewall_ipv6(&state, &record).and_then(|firewall| firewall.ruleset);

@@ -81,20 +81,17 @@ impl Parts {
 /// What was asked for, without the networks that contradict themselves or those before them; of these, what was asked
 /// for before, if that can stay. Networks that were there before come first.
 pub(crate) fn without_contradictions(
-    wanted: NodeIntent,
+    wanted: &NodeIntent,
     before: Option<&NodeIntent>,
 ) -> (NodeIntent, Vec<NodeFailure>) {
-    if wanted.validate().is_ok() {
-        return (wanted, Vec::new());
-    }
     let mut ids: Vec<NetworkId> = wanted.networks.iter().map(|network| network.id.clone()).collect();
     let is_new = |id: &NetworkId| !before.is_some_and(|before| before.networks.iter().any(|known| known.id == *id));
     ids.sort_by_key(|id| (is_new(id), id.clone()));
     ids.dedup();
-    let mut sound = NodeIntent { networks: Vec::new(), endpoints: Vec::new(), services: Vec::new(), ..wanted.clone() };
+    let mut sound = NodeIntent { networks: Vec::new(), ..wanted.frame() };
     let mut failures = Vec::new();
     for id in ids {
-        let mut candidates = std::iter::once(&wanted).chain(before).map(|source| sound.with_network(source, &id));
+        let mut candidates = std::iter::once(wanted).chain(before).map(|source| sound.with_network(source, &id));
         let Some(first) = candidates.next() else { continue };
         match first.validate() {
             Ok(()) => sound = first,
@@ -106,7 +103,7 @@ pub(crate) fn without_contradictions(
             }
         }
     }
-    (sound, failures)
+    (sound.without_strays(), failures)
 }
 
 #[cfg(test)]
@@ -151,18 +148,18 @@ mod tests {
 
     #[test]
     fn networks_without_a_contradiction_stay() {
-        let (sound, failures) = without_contradictions(node(vec![overlay("bad", 0), overlay("good", 6)]), None);
+        let (sound, failures) = without_contradictions(&node(vec![overlay("bad", 0), overlay("good", 6)]), None);
         assert_eq!(names(&sound), [("good", 6)]);
         assert_eq!(failed(&failures), ["bad"]);
         let wanted = node(vec![overlay("good", 6)]);
-        let (sound, failures) = without_contradictions(wanted.clone(), None);
+        let (sound, failures) = without_contradictions(&wanted, None);
         assert!(sound == wanted && failures.is_empty());
     }
 
     #[test]
     fn a_network_that_turns_bad_stays_as_it_was() {
         let before = node(vec![overlay("a", 5)]);
-        let (sound, failures) = without_contradictions(node(vec![overlay("a", 0), overlay("b", 6)]), Some(&before));
+        let (sound, failures) = without_contradictions(&node(vec![overlay("a", 0), overlay("b", 6)]), Some(&before));
         assert_eq!(names(&sound), [("a", 5), ("b", 6)]);
         assert_eq!(failed(&failures), ["a"]);
     }
@@ -171,7 +168,7 @@ mod tests {
     fn of_two_that_clash_the_one_that_was_there_stays() {
         let before = node(vec![overlay("old", 5)]);
         let wanted = node(vec![overlay("new", 5), overlay("old", 5)]);
-        let (sound, failures) = without_contradictions(wanted, Some(&before));
+        let (sound, failures) = without_contradictions(&wanted, Some(&before));
         assert_eq!(names(&sound), [("old", 5)]);
         assert_eq!(failed(&failures), ["new"]);
     }

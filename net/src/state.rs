@@ -44,7 +44,7 @@ pub(crate) struct NodeRecord {
     pub(crate) version: u32,
     pub(crate) intent: NodeIntent,
     /// Firewall marks by service and network, from 0x100 up; one keeps its mark as long as it lives.
-    pub(crate) marks: BTreeMap<String, u32>,
+    pub(crate) marks: Arc<BTreeMap<String, u32>>,
     /// Local address of VXLAN packets; unspecified when the data-path address is not this host's.
     pub(crate) tunnel_address: Ipv4Addr,
     /// MTU of the link that holds the data-path address, in octets.
@@ -61,6 +61,22 @@ impl NodeRecord {
     /// The mark of a service on a network.
     pub(crate) fn mark(&self, service: &ServiceIntent) -> Option<u32> {
         self.marks.get(&mark_key(service)).copied()
+    }
+
+    /// The same with what it is kept under.
+    pub(crate) fn mark_entry(&self, service: &ServiceIntent) -> Option<(String, u32)> {
+        Some((mark_key(service), self.mark(service)?))
+    }
+
+    /// Whether nothing but who is on its networks tells it from another.
+    pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
+        let frame = |of: &Self| Self {
+            intent: of.intent.frame(),
+            marks: Arc::default(),
+            mesh_entries: of.mesh_entries.clone(),
+            ..*of
+        };
+        frame(self) == frame(other)
     }
 
     pub(crate) fn overlay(&self, id: &NetworkId) -> Option<&OverlayIntent> {
@@ -103,16 +119,9 @@ pub(crate) fn assign_marks(old: &BTreeMap<String, u32>, services: &[ServiceInten
     let keys: BTreeSet<String> = services.iter().map(mark_key).collect();
     let mut marks: BTreeMap<String, u32> =
         old.iter().filter(|(key, _)| keys.contains(*key)).map(|(key, mark)| (key.clone(), *mark)).collect();
-    let mut used: BTreeSet<u32> = marks.values().copied().collect();
-    for key in keys {
-        if marks.contains_key(&key) {
-            continue;
-        }
-        if let Some(free) = (FIRST_MARK..).find(|mark| !used.contains(mark)) {
-            used.insert(free);
-            marks.insert(key, free);
-        }
-    }
+    let used: BTreeSet<u32> = marks.values().copied().collect();
+    let new = keys.into_iter().filter(|key| !old.contains_key(key));
+    marks.extend(new.zip((FIRST_MARK..).filter(|mark| !used.contains(mark))));
     marks
 }
 
@@ -170,7 +179,7 @@ fn release() -> Option<(u32, u32)> {
 pub(crate) struct State {
     pub(crate) networks: BTreeMap<NetworkId, NetworkDefinition>,
     pub(crate) sandboxes: BTreeMap<SandboxId, SandboxRecord>,
-    pub(crate) node: Option<NodeRecord>,
+    pub(crate) node: Option<Arc<NodeRecord>>,
     pub(crate) kernel: Kernel,
     /// For new containers: MTU of the link by which this machine's packets leave, in octets.
     pub(crate) way_out_mtu: Option<u32>,
@@ -210,7 +219,7 @@ impl State {
     /// The namespace in which an overlay's bridge is. The mesh's is where it is balanced: a namespace more on the way takes a
     /// tenth of its speed.
     pub(crate) fn overlay_place(&self, id: &NetworkId) -> Place {
-        let is_mesh = self.node.as_ref().and_then(NodeRecord::ingress).is_some_and(|ingress| ingress.id == *id);
+        let is_mesh = self.node.as_deref().and_then(NodeRecord::ingress).is_some_and(|ingress| ingress.id == *id);
         Place::Named(if is_mesh { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_namespace(id) })
     }
 

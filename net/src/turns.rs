@@ -54,6 +54,8 @@ pub(crate) fn first_part(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Opt
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::intent::{Balance, OverlayEndpoint, OverlayIntent, ServiceIntent};
 
@@ -79,7 +81,7 @@ mod tests {
             });
             for last in 0..services {
                 let service = ServiceId::new(format!("s{last}")).unwrap();
-                intent.endpoints.push(OverlayEndpoint {
+                intent.endpoints.push(Arc::new(OverlayEndpoint {
                     network: id.clone(),
                     address: [10, 1, number, 2 + last].into(),
                     node_address: [192, 0, 2, 2].into(),
@@ -87,7 +89,7 @@ mod tests {
                     serving: true,
                     draining: false,
                     names: Vec::new(),
-                });
+                }));
                 intent.services.push(ServiceIntent {
                     name: service.to_string(),
                     id: service,

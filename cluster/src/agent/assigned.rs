@@ -31,7 +31,7 @@ impl Assigned {
         let tasks = tasks.into_iter().map(|task| Assignment::Task(Arc::new(task)));
         let all = tasks
             .chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))))
-            .chain(tables.endpoints.into_iter().map(|endpoint| Assignment::Endpoint(Arc::new(endpoint))))
+            .chain(tables.endpoints.into_iter().map(Assignment::Endpoint))
             .chain(tables.services.into_iter().map(|service| Assignment::Service(Arc::new(service))));
         Self { set: all.map(|assignment| (assignment.key(), assignment)).collect(), ..Self::default() }
     }
@@ -78,7 +78,7 @@ impl Assigned {
         for assignment in self.set.values() {
             match assignment {
                 Assignment::Network(network) => tables.networks.push(network.as_ref().clone()),
-                Assignment::Endpoint(endpoint) => tables.endpoints.push(endpoint.as_ref().clone()),
+                Assignment::Endpoint(endpoint) => tables.endpoints.push(Arc::clone(endpoint)),
                 Assignment::Service(service) => tables.services.push(service.as_ref().clone()),
                 Assignment::Task(_) | Assignment::Blob(_) => {}
             }

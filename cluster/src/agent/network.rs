@@ -14,6 +14,7 @@ use crate::model::NetworkId;
 use crate::surroundings::Surroundings;
 use crate::traces::{TRACED, traced};
 
+/// So long after one change, others are collected. One that comes later is made at once.
 const SETTLE: Duration = Duration::from_millis(30);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -106,12 +107,15 @@ pub(super) async fn run(
                 }
             },
         };
+        let ended = clock.instant();
         tokio::select! {
             () = stop.cancelled() => return,
             () = clock.sleep(pause) => continue,
             changed = wanted.changed() => if changed.is_err() { return },
         }
-        clock.sleep(SETTLE).await;
+        if let Some(rest) = SETTLE.checked_sub(clock.instant().saturating_duration_since(ended)) {
+            clock.sleep(rest).await;
+        }
     }
 }
 

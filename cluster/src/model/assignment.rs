@@ -37,7 +37,7 @@ pub struct AssignedNetwork {
 }
 
 /// Who has an address on a network.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkEndpoint {
     /// Where.
     pub network_id: NetworkId,
@@ -93,8 +93,8 @@ pub struct NetworkTables {
     pub untranslated: bool,
     /// Networks that have a task, a container or (ingress) a published port here.
     pub networks: Vec<AssignedNetwork>,
-    /// Everybody's addresses on those networks.
-    pub endpoints: Vec<NetworkEndpoint>,
+    /// Everybody's addresses on those networks. One that has not changed is shared with the tables before.
+    pub endpoints: Vec<Arc<NetworkEndpoint>>,
     /// The services on those networks.
     pub services: Vec<NetworkService>,
 }

@@ -160,6 +160,12 @@ impl Kernel for Model {
                 let space = self.0.places.get_mut(&place).unwrap();
                 *table(space, ruleset.layer) = Some(Firewall::new(Ruleset::clone(&ruleset)));
             }
+            Op::AmendFirewall { place, before, ruleset, .. } => {
+                let table = table(self.0.places.get_mut(&place).unwrap(), ruleset.layer).as_mut().unwrap();
+                let digest = ruleset.digest_within(table.fingerprint.digest, &before);
+                *table = Firewall::new(amended(table.ruleset.as_deref().unwrap().clone(), &before, &ruleset));
+                assert_eq!(table.fingerprint.digest, digest);
+            }
             Op::SetSealing { place, sealing, .. } => {
                 self.0.places.get_mut(&place).unwrap().sealing = Some(sealing);
             }
@@ -184,6 +190,25 @@ impl Kernel for Model {
         }
         Ok(())
     }
+}
+
+/// A table in which one part has taken the place of another, all of which has to be there.
+fn amended(mut whole: Ruleset, before: &Ruleset, after: &Ruleset) -> Ruleset {
+    fn exchange<T: PartialEq + Clone + std::fmt::Debug>(all: &mut Vec<T>, before: &[T], after: &[T]) {
+        for gone in before.iter().filter(|part| !after.contains(part)) {
+            all.remove(all.iter().position(|part| part == gone).unwrap_or_else(|| panic!("{gone:?} is not there")));
+        }
+        all.extend(after.iter().filter(|part| !before.contains(part)).cloned());
+    }
+    let own = |of: &Ruleset| of.maps.iter().filter(|map| map.is_anonymous()).cloned().collect::<Vec<_>>();
+    exchange(&mut whole.chains, &before.chains, &after.chains);
+    exchange(&mut whole.maps, &own(before), &own(after));
+    for map in whole.maps.iter_mut().filter(|map| !map.is_anonymous()) {
+        let elements = |of: &Ruleset| of.maps.iter().find(|it| it.name == map.name).map(|it| it.elements.clone());
+        let (before, after) = (elements(before).unwrap_or_default(), elements(after).unwrap_or_default());
+        exchange(&mut map.elements, &before, &after);
+    }
+    whole
 }
 
 fn table(space: &mut Space, layer: Layer) -> &mut Option<Firewall> {

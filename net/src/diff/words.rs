@@ -42,7 +42,9 @@ impl fmt::Display for Op {
             }
             Self::AddWayBack { way, .. } => write!(f, "the way back to {} is missing in {place}", way.entry),
             Self::RemoveWayBack { way, .. } => write!(f, "the way back to {} is left over in {place}", way.entry),
-            Self::SetFirewall { .. } => write!(f, "the rules in {place} are missing, or were changed"),
+            Self::SetFirewall { .. } | Self::AmendFirewall { .. } => {
+                write!(f, "the rules in {place} are missing, or were changed")
+            }
             Self::RemoveFirewall { .. } => write!(f, "the rules in {place} are left over"),
             Self::SetSealing { .. } => {
                 write!(f, "the keys of encrypted networks in {place} are missing, or were changed")

@@ -2,9 +2,10 @@
 //!
 //! Written by `connect`, `disconnect` and `apply_node`, below RUN_ROOT/dns; read by each
 //! container's resolver. Invariants: replaced by rename, so a reader sees a whole file always; names
-//! are lower case; answers outlive every agent, since they are a file.
+//! are lower case; answers outlive every agent, since they are a file. Of a large one, what has changed is in a
+//! file beside it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -12,6 +13,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use skep_common::files::load as load_file;
 
+use crate::amended::{self, Amendment, Stamp};
 use crate::error::Result;
 use crate::files;
 
@@ -74,18 +76,58 @@ impl RecordFile {
         self.records.entry(name.to_ascii_lowercase()).or_default();
     }
 
+    /// Has the names of `after` take the place of those of `before`, and returns the answers that are others then. What other
+    /// owners of a name have added stays, and so does a name without addresses that `stays`.
+    pub(crate) fn exchange(
+        &mut self,
+        before: &Self,
+        after: &Self,
+        stays: impl Fn(&str) -> bool,
+    ) -> Vec<Amendment<String, Answer>> {
+        let names: BTreeSet<&String> = before.records.keys().chain(after.records.keys()).collect();
+        let mut changes = Vec::new();
+        for name in names {
+            let (gone, come) = (before.records.get(name), after.records.get(name));
+            if gone == come {
+                continue;
+            }
+            let mut addresses = self.records.get(name).map(|answer| answer.addresses.clone()).unwrap_or_default();
+            addresses.retain(|address| gone.is_none_or(|gone| gone.addresses.binary_search(address).is_err()));
+            addresses.extend(come.iter().flat_map(|come| &come.addresses));
+            addresses.sort_unstable();
+            addresses.dedup();
+            let is_known = come.is_some() || !addresses.is_empty() || stays(name);
+            changes.push((name.clone(), is_known.then_some(Answer { shuffled: addresses.len() > 1, addresses })));
+        }
+        self.amend(changes.clone());
+        changes
+    }
+
+    /// Takes in what has changed.
+    pub(super) fn amend(&mut self, amendments: Vec<Amendment<String, Answer>>) {
+        for (name, answer) in amendments {
+            match answer {
+                Some(answer) => self.records.insert(name, answer),
+                None => self.records.remove(&name),
+            };
+        }
+    }
+
     /// The answer for a name, in any case.
     pub fn get(&self, name: &str) -> Option<&Answer> {
         self.records.get(&name.to_ascii_lowercase())
     }
 }
 
-/// Reads a record file; `None` when there is none.
+/// Reads a record file, with what has changed since it was written; `None` when there is none.
 ///
 /// # Errors
 /// When it cannot be read, or is not a record file.
 pub fn load(path: &Path) -> Result<Option<RecordFile>> {
-    Ok(load_file(path)?)
+    let stamp = Stamp::of(path);
+    let Some(mut file) = load_file::<RecordFile>(path)? else { return Ok(None) };
+    file.amend(amended::amendments(path, stamp)?);
+    Ok(Some(file))
 }
 
 /// Replaces a record file, unless it holds the same already.

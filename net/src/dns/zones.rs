@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use super::records::{self, Answer, RecordFile};
+use crate::amended::{self, Stamp};
+use crate::error::Result;
 
 /// The names that one container can see, in the order of its networks.
 #[derive(Debug, Default)]
@@ -19,42 +20,37 @@ pub(super) struct Zones {
 struct CachedFile {
     path: PathBuf,
     stamp: Option<Stamp>,
+    /// That of its amendments.
+    amended: Option<Stamp>,
     records: Option<RecordFile>,
 }
 
-/// A file that was replaced by rename has another inode; size and time guard against a reused one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stamp {
-    inode: u64,
-    size: u64,
-    modified_s: i64,
-    modified_ns: i64,
+impl CachedFile {
+    /// Reads what has changed: of a large one, mostly its amendments alone.
+    fn refresh(&mut self) -> Result<()> {
+        let amended = Stamp::of(&amended::amendments_of(&self.path));
+        let stamp = Stamp::of(&self.path);
+        if stamp != self.stamp {
+            self.records = records::load(&self.path)?;
+        } else if let Some(records) = self.records.as_mut().filter(|_| amended != self.amended) {
+            records.amend(amended::amendments(&self.path, stamp)?);
+        }
+        (self.stamp, self.amended) = (stamp, amended);
+        Ok(())
+    }
 }
 
 impl Zones {
     pub(super) fn new(paths: Vec<PathBuf>, links: BTreeMap<String, String>) -> Self {
-        let files = paths.into_iter().map(|path| CachedFile { path, stamp: None, records: None });
+        let files = paths.into_iter().map(|path| CachedFile { path, stamp: None, amended: None, records: None });
         Self { files: files.collect(), links }
     }
 
     /// Reads again the files that have changed. A file that cannot be read keeps its last good content.
     pub(super) fn refresh(&mut self) {
         for file in &mut self.files {
-            let stamp = std::fs::metadata(&file.path).ok().map(|m| Stamp {
-                inode: m.ino(),
-                size: m.size(),
-                modified_s: m.mtime(),
-                modified_ns: m.mtime_nsec(),
-            });
-            if stamp == file.stamp {
-                continue;
-            }
-            match records::load(&file.path) {
-                Ok(records) => {
-                    file.records = records;
-                    file.stamp = stamp;
-                }
-                Err(error) => tracing::warn!(path = %file.path.display(), %error, "cannot read DNS records"),
+            if let Err(error) = file.refresh() {
+                tracing::warn!(path = %file.path.display(), %error, "cannot read DNS records");
             }
         }
     }
@@ -176,5 +172,29 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         zones.refresh();
         assert!(zones.lookup("web").is_none());
+    }
+
+    #[test]
+    fn of_many_names_only_those_that_change_are_written_and_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, mut all) = (directory.path().join("n.json"), RecordFile::new("app"));
+        (0..1000).for_each(|number| all.add(&format!("task{number}"), Ipv4Addr::from(0x0a00_0000 + number)));
+        let mut file = amended::Amended::store(&path, &all).unwrap();
+        let (written, mut zones) = (Stamp::of(&path), Zones::new(vec![path.clone()], BTreeMap::new()));
+        let (none, mut one) = (RecordFile::new("app"), RecordFile::new("app"));
+        one.add("new", Ipv4Addr::new(10, 1, 0, 1));
+        for (before, after) in [(&none, &one), (&one, &none), (&none, &one)] {
+            zones.refresh();
+            let changes = all.exchange(before, after, |_| false);
+            file.amend(&path, &all, all.records.len(), changes).unwrap();
+            zones.refresh();
+            assert_eq!((zones.lookup("new"), Stamp::of(&path)), (after.get("new"), written));
+            assert_eq!(records::load(&path).unwrap().as_ref(), Some(&all));
+        }
+        // What it says by itself is so again.
+        all.exchange(&one, &none, |_| false);
+        amended::Amended::<String, Answer>::store(&path, &all).unwrap();
+        zones.refresh();
+        assert!(zones.lookup("new").is_none() && zones.lookup("task7").is_some());
     }
 }

@@ -11,10 +11,10 @@ use super::table::digest_chain;
 use crate::names::TABLE;
 use crate::netlink::{Message, NetlinkSocket};
 
-/// Brings the table from one state to another. False where it has to be replaced: the kernel has refused, or something
-/// differs that cannot be changed.
-pub(crate) fn change(socket: &NetlinkSocket, old: &Ruleset, new: &Ruleset) -> bool {
-    let Some(messages) = messages(old, new) else { return false };
+/// Has `new` take the place of `old` in the table that has this digest, of which they may be excerpts. False where the table has
+/// to be replaced: the kernel has refused, or something differs that cannot be changed.
+pub(crate) fn change(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &Ruleset) -> bool {
+    let Some(messages) = messages(digest, old, new) else { return false };
     let (begin, end) = encode::brackets();
     let messages = messages.into_iter().map(|message| message.about(encode::number(new.layer))).collect();
     match socket.batch(begin, messages, end) {
@@ -49,10 +49,10 @@ impl<'a> Maps<'a> {
 }
 
 /// The messages, in an order in which nothing is used that is not there; `None` where something is of another kind now.
-fn messages(old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
+fn messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
     let (old_chains, new_chains) = (by_name(&old.chains), by_name(&new.chains));
     let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
-    let (old_digest, new_digest) = (digest_chain(old), digest_chain(new));
+    let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_within(digest, old)));
     let (old_time_outs, new_time_outs) = (old.time_outs(), new.time_outs());
     let come = new_time_outs.difference(&old_time_outs);
     let mut messages: Vec<Message> = come.map(|time_out| encode::add_time_out(TABLE, new.layer, *time_out)).collect();
@@ -134,7 +134,7 @@ mod tests {
                 balancer(services, |service| backends(service, 10)),
                 balancer(services, |service| backends(service, if service == 5 { 9 } else { 10 })),
             );
-            messages(&old, &new).unwrap().len()
+            messages(old.digest(), &old, &new).unwrap().len()
         };
         assert_eq!(count(10), count(1000));
         assert!(count(10) < 10, "{}", count(10));

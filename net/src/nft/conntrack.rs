@@ -14,6 +14,8 @@ use crate::netlink::{Attributes, Message, NetlinkSocket};
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
 const IPCTNL_MSG_CT_GET: u16 = 1;
 const IPCTNL_MSG_CT_DELETE: u16 = 2;
+const IPCTNL_MSG_CT_GET_STATS: u16 = 5;
+const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
@@ -52,6 +54,10 @@ impl Connection {
 
 /// Forgets the connections for which this holds. Returns how many they were.
 pub(crate) fn forget(socket: &NetlinkSocket, is_stale: impl Fn(&Connection) -> bool) -> io::Result<usize> {
+    // The kernel looks through one table for all namespaces, for ten milliseconds where that is empty.
+    if count(socket) == Some(0) {
+        return Ok(0);
+    }
     let mut stale = Vec::new();
     // A busy machine tracks half a million of them.
     socket.scan(message(IPCTNL_MSG_CT_GET, AF_UNSPEC), |payload| {
@@ -76,6 +82,12 @@ pub(crate) fn forget(socket: &NetlinkSocket, is_stale: impl Fn(&Connection) -> b
         forgotten += usize::from(socket.request(request).is_ok());
     }
     Ok(forgotten)
+}
+
+/// How many connections the socket's namespace tracks, if the kernel tells.
+fn count(socket: &NetlinkSocket) -> Option<u32> {
+    let told = socket.query(message(IPCTNL_MSG_CT_GET_STATS, AF_UNSPEC)).ok()?;
+    Attributes::after(&told, HEADER).get(CTA_STATS_GLOBAL_ENTRIES)?.u32_be()
 }
 
 /// With the header that every netfilter message has: first the address family, of which `AF_UNSPEC` is all.

@@ -4,7 +4,7 @@
 //! 5.2 do no NAT in `inet` tables.
 
 use std::collections::BTreeSet;
-use std::hash::{Hash, Hasher};
+use std::hash::Hash;
 use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net};
@@ -230,17 +230,27 @@ impl Map {
 }
 
 impl Ruleset {
-    /// A digest of everything in it but what its named maps hold, which is kept in the kernel as the name of an empty chain.
+    /// A digest of everything in it but what its named maps hold, which is kept in the kernel as the name of an empty chain. It
+    /// is a sum over chains and maps: who changes some need not know the others.
     pub(crate) fn digest(&self) -> u64 {
-        let mut digest = names::Digest::default();
-        (self.layer, &self.chains).hash(&mut digest);
-        for map in &self.maps {
-            (&map.name, &map.key, map.data).hash(&mut digest);
-            if map.is_anonymous() {
-                map.elements.hash(&mut digest);
-            }
+        let of_map = |map: &Map| summand(&(&map.name, &map.key, map.data, map.is_anonymous().then_some(&map.elements)));
+        let parts = self.chains.iter().map(summand).chain(self.maps.iter().map(of_map));
+        parts.fold(summand(&self.layer), u64::wrapping_add)
+    }
+
+    /// What becomes of the digest `whole` when this takes the place of `before` in that table.
+    pub(crate) fn digest_within(&self, whole: u64, before: &Self) -> u64 {
+        whole.wrapping_sub(before.digest()).wrapping_add(self.digest())
+    }
+
+    /// Whether the two differ only in elements, and in chains that those lead to.
+    pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
+        fn frame(of: &Ruleset) -> impl PartialEq {
+            let hooked: Vec<&Chain> = of.chains.iter().filter(|chain| chain.base.is_some()).collect();
+            let named = of.maps.iter().filter(|map| !map.is_anonymous());
+            (hooked, named.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(), of.time_outs())
         }
-        digest.finish()
+        frame(self) == frame(other)
     }
 
     /// A digest of what its named maps hold, whatever the order.
@@ -273,9 +283,12 @@ impl Ruleset {
 
 /// A digest of one element of a map.
 pub(super) fn element_digest(map: &str, key: &[u8], value: &[u8]) -> u64 {
-    let mut digest = names::Digest::default();
-    (map, key, value).hash(&mut digest);
-    digest.finish()
+    summand(&(map, key, value))
+}
+
+/// A digest that is added to others: no change of one makes up for that of another.
+fn summand(of: &impl Hash) -> u64 {
+    names::Digest::mixed(of)
 }
 
 impl Value {

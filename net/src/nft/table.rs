@@ -50,12 +50,9 @@ pub(crate) fn fingerprint(
 ) -> io::Result<Option<Fingerprint>> {
     let family = encode::number(layer);
     let Some(flags) = flags(socket, family)? else { return Ok(None) };
-    let chains = socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).about(family))?;
+    let chains = chains(socket, family)?;
     let chains = within_ours(&chains, NFTA_CHAIN_TABLE);
-    let digest = chains.iter().find_map(|chain| {
-        let name = chain.get(NFTA_CHAIN_NAME)?.string();
-        u64::from_str_radix(name.strip_prefix(DIGEST_PREFIX)?, 16).ok()
-    });
+    let digest = chains.iter().find_map(digest_in);
     let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
     request.string(NFTA_RULE_TABLE, TABLE);
     let rules = socket.dump(request.about(family))?;
@@ -73,6 +70,20 @@ pub(crate) fn fingerprint(
         elements = elements.wrapping_add(elements_of(socket, family, &map.name)?);
     }
     Ok(Some(Fingerprint { digest, rules: rules.len(), elements }))
+}
+
+/// The digest that our table goes by, whatever others have done to it; `None` where there is none.
+pub(crate) fn digest(socket: &NetlinkSocket, layer: Layer) -> io::Result<Option<u64>> {
+    Ok(within_ours(&chains(socket, encode::number(layer))?, NFTA_CHAIN_TABLE).iter().find_map(digest_in))
+}
+
+fn chains(socket: &NetlinkSocket, family: u8) -> io::Result<Vec<Vec<u8>>> {
+    socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).about(family))
+}
+
+fn digest_in(chain: &Attributes<'_>) -> Option<u64> {
+    let name = chain.get(NFTA_CHAIN_NAME)?.string();
+    u64::from_str_radix(name.strip_prefix(DIGEST_PREFIX)?, 16).ok()
 }
 
 /// What of a dump is in our table, which the attribute `of_table` names: the kernel may tell of all.
@@ -140,8 +151,8 @@ fn transact(socket: &NetlinkSocket, layer: Layer, messages: Vec<Message>, labels
 }
 
 /// The empty chain by whose name a table's content is told.
-pub(super) fn digest_chain(ruleset: &Ruleset) -> Chain {
-    Chain::plain(format!("{DIGEST_PREFIX}{:016x}", ruleset.digest()), Vec::new())
+pub(super) fn digest_chain(digest: u64) -> Chain {
+    Chain::plain(format!("{DIGEST_PREFIX}{digest:016x}"), Vec::new())
 }
 
 /// The messages, and what each is about. Removing a table that is not there would be refused.
@@ -154,7 +165,7 @@ fn replacement(ruleset: &Ruleset, is_there: bool) -> Vec<(String, Message)> {
     for time_out in ruleset.time_outs() {
         messages.push((format!("time-out {}", time_out.name()), encode::add_time_out(TABLE, ruleset.layer, time_out)));
     }
-    let digest = digest_chain(ruleset);
+    let digest = digest_chain(ruleset.digest());
     for chain in std::iter::once(&digest).chain(&ruleset.chains) {
         messages.push((format!("chain {}", chain.name), encode::add_chain(TABLE, chain)));
     }

@@ -70,13 +70,15 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
     }
     let mesh = mesh_entry(state, family);
     let has_near = mesh.is_some() && state.sandboxes.values().any(|record| mesh::leg(state, record).is_some());
-    let residents = state.node.as_ref().filter(|_| has_near).map(|node| Residents::new(&node.intent));
+    let node = state.node.as_ref().filter(|_| has_near);
+    let residents = node.and_then(|node| Some(Residents::with_tasks_here(&node.intent, &node.ingress()?.id)));
     let near = residents.map(|residents| near::near(state, &residents, family)).unwrap_or_default();
     maps.extend(port_maps(state, family, mesh, &near));
     maps.extend(open_ports(state, networks, family));
     let mut publish = translate(family);
     let mut chains = Vec::new();
-    if let Some(mesh) = mesh.filter(|_| !near.is_empty()) {
+    // Also while none is near: the first that is changes nothing but what is its own.
+    if let Some(mesh) = mesh {
         let (leading, choosing) = near::chains(&near, family, mesh);
         maps.extend(leading);
         chains = choosing;
@@ -217,9 +219,10 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, near: &[Near<'_>], any: &mut Map,
 /// Ports of the routing mesh that containers have on every address of this node, and so get what is meant for services.
 pub(crate) fn displaced(state: &State) -> Vec<DisplacedPort> {
     let services = state.node.iter().flat_map(|node| &node.intent.services);
+    let holders: Vec<&SandboxRecord> = state.sandboxes.values().filter(|it| !it.sandbox.ports.is_empty()).collect();
     let mut displaced = Vec::new();
     for (service, port) in services.flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
-        let holder = state.sandboxes.values().find(|record| {
+        let holder = holders.iter().find(|record| {
             record.sandbox.ports.iter().any(|bound| {
                 let at = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let is_there = bound.host_ip.is_unspecified() && bound.host_ip.is_ipv6() == at.is_ipv6();

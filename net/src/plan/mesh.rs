@@ -24,7 +24,7 @@ use crate::state::{NodeRecord, SandboxRecord, State};
 
 /// The leg by which a sandbox is on the mesh's network.
 pub(super) fn leg<'a>(state: &State, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
-    let ingress = state.node.as_ref().and_then(NodeRecord::ingress)?;
+    let ingress = state.node.as_deref().and_then(NodeRecord::ingress)?;
     record.sandbox.endpoints.iter().find(|leg| leg.overlay && leg.network == ingress.id)
 }
 

@@ -6,7 +6,7 @@ use ipnet::{IpNet, Ipv6Net};
 
 use super::Residents;
 use crate::dns::records::RecordFile;
-use crate::intent::OverlayIntent;
+use crate::intent::{OverlayIntent, ServiceIntent};
 use crate::ipv6;
 use crate::state::State;
 use crate::store::NetworkDefinition;
@@ -71,4 +71,11 @@ pub(crate) fn overlay(residents: &Residents<'_>, network: &OverlayIntent, ipv6_s
         }
     }
     file
+}
+
+/// Whether a name is one that a service has, also while it leads nowhere.
+pub(crate) fn is_of(service: &ServiceIntent, name: &str) -> bool {
+    let is_own =
+        |name: &str| std::iter::once(&service.name).chain(&service.aliases).any(|it| it.eq_ignore_ascii_case(name));
+    is_own(name) || name.strip_prefix("tasks.").is_some_and(is_own)
 }

@@ -9,7 +9,7 @@ use super::sandbox::{bridge, bridge_mtu, bridge_name, port_mode, sandbox};
 use super::{End, Residents, look_at, mesh, namespace_basics, near, veth, ways_to_subnets};
 use crate::balance::{Balancing, Virtual, arrange_ipv6, load_balancer};
 use crate::error::Result;
-use crate::ids::SandboxId;
+use crate::ids::{NetworkId, SandboxId};
 use crate::intent::OverlayIntent;
 use crate::model::{Family, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Sealing};
 use crate::state::{NodeRecord, State};
@@ -17,16 +17,8 @@ use crate::{ipv6, names, xfrm};
 
 /// Adds all overlays of the node, and the sandboxes in `present`: what others have taken from them comes back.
 pub(crate) fn node(state: &State, present: &BTreeSet<SandboxId>, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
-    plan.space(&Place::Host).sealing = Some(sealing(state.node.as_ref()));
-    if let Some(node) = &state.node {
-        let residents = Residents::new(&node.intent);
-        for network in &node.intent.networks {
-            overlay(state, node, &residents, network, plan, scope);
-            if network.lb_address.is_some() {
-                balancer(state, &residents, network, plan, scope);
-            }
-        }
-    }
+    plan.space(&Place::Host).sealing = Some(sealing(state.node.as_deref()));
+    add_overlays(state, |_| true, plan, scope);
     for record in state.sandboxes.values().filter(|record| present.contains(&record.intent.id)) {
         if record.sandbox.endpoints.iter().all(|leg| !leg.overlay || state.overlay(&leg.network).is_ok()) {
             sandbox(state, record, plan, scope)?;
@@ -36,6 +28,25 @@ pub(crate) fn node(state: &State, present: &BTreeSet<SandboxId>, plan: &mut Plan
         }
     }
     Ok(())
+}
+
+/// The namespaces of some overlays and of their balancers, without the containers on them.
+pub(crate) fn overlays(state: &State, networks: &BTreeSet<NetworkId>) -> Plan {
+    let mut plan = Plan::default();
+    add_overlays(state, |id| networks.contains(id), &mut plan, &mut Scope::new());
+    plan.places.remove(&Place::Host);
+    plan
+}
+
+fn add_overlays(state: &State, is_meant: impl Fn(&NetworkId) -> bool, plan: &mut Plan, scope: &mut Scope) {
+    let Some(node) = &state.node else { return };
+    let residents = Residents::new(&node.intent);
+    for network in node.intent.networks.iter().filter(|network| is_meant(&network.id)) {
+        overlay(state, node, &residents, network, plan, scope);
+        if network.lb_address.is_some() {
+            balancer(state, &residents, network, plan, scope);
+        }
+    }
 }
 
 /// With whom the node exchanges sealed packets: nobody, without an encrypted overlay.

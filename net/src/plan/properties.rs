@@ -22,12 +22,13 @@ use crate::intent::{
 };
 use crate::ipv6::Ipv6Pool;
 use crate::model::{Family, Route};
+use crate::node::Excerpt;
 use crate::results::Backend;
 use crate::state::{self, Kernel, NodeRecord, SandboxRecord, State, Treatment};
 use crate::{names, resolve};
 
 const OVERLAYS: [&str; 3] = ["ingress", "app", "back"];
-const SERVICES: [&str; 2] = ["web", "db"];
+const SERVICES: [&str; 3] = ["web", "db", "cache"];
 
 /// Octets that decide, one after the other, and zeros when they have run out.
 struct Choices<'a>(std::slice::Iter<'a, u8>);
@@ -50,6 +51,7 @@ impl Choices<'_> {
 fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
     let mut intent = NodeIntent::new("node", HERE);
     intent.data_path_port = 4789 + u16::from(choices.next() % 2);
+    intent.untranslated = choices.mostly(3);
     for (third, name) in (0..).zip(OVERLAYS) {
         if !choices.mostly(4) {
             continue;
@@ -63,39 +65,39 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
         }
         for last in 4..10 {
             let node_address = [HERE, THERE, Ipv4Addr::new(192, 0, 2, 3)][usize::from(choices.next() % 3)];
-            let service = SERVICES.get(usize::from(choices.next() % 3)).map(|name| ServiceId::new(*name).unwrap());
+            let service = SERVICES.get(usize::from(choices.next() % 4)).map(|name| ServiceId::new(*name).unwrap());
             if choices.mostly(3) {
-                intent.endpoints.push(OverlayEndpoint {
+                intent.endpoints.push(Arc::new(OverlayEndpoint {
                     network: network.id.clone(),
                     address: Ipv4Addr::new(10, 0, third, last),
                     node_address,
                     service,
                     serving: choices.mostly(3),
                     draining: choices.mostly(2),
-                    names: vec![format!("task.{last}")],
-                });
+                    names: vec![format!("task.{last}"), ["shared", "db"][usize::from(last % 2)].to_owned()],
+                }));
             }
         }
         for (index, name) in (0..).zip(SERVICES) {
             if choices.mostly(3) {
                 let protocol = if choices.mostly(2) { PortProtocol::Tcp } else { PortProtocol::Udp };
-                let port =
-                    PublishedPort { host_ip: None, published: 8080 + index, target: 80, protocol, masquerade: false };
+                let (published, masquerade) = (8080 + index, !choices.mostly(8));
+                let port = PublishedPort { host_ip: None, published, target: 80, protocol, masquerade };
                 intent.services.push(ServiceIntent {
                     id: ServiceId::new(name).unwrap(),
                     name: name.to_owned(),
-                    aliases: Vec::new(),
+                    aliases: choices.some("shared".to_owned()).into_iter().collect(),
                     network: network.id.clone(),
                     vip: choices.some(Ipv4Addr::new(10, 0, third, 20 + index as u8)),
                     balance: Balance::default(),
-                    idle_seconds: choices.some(600),
+                    idle_seconds: (!choices.mostly(4)).then_some(600),
                     ports: if network.ingress && choices.mostly(2) { vec![port] } else { Vec::new() },
                 });
             }
         }
         intent.networks.push(network);
     }
-    intent
+    intent.without_strays()
 }
 
 fn treatment(choices: &mut Choices<'_>) -> Treatment {
@@ -122,30 +124,26 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
     intent.validate().unwrap();
     let ingress = intent.networks.iter().any(|network| network.ingress && network.lb_address.is_some());
     let held = before.and_then(|state| state.node.as_ref()).map(|node| node.marks.clone());
-    state.node = Some(NodeRecord {
+    state.node = Some(Arc::new(NodeRecord {
         version: state::VERSION,
-        marks: state::assign_marks(&held.unwrap_or_default(), &intent.services),
+        marks: Arc::new(state::assign_marks(&held.unwrap_or_default(), &intent.services)),
         intent,
         tunnel_address: if choices.mostly(4) { HERE } else { Ipv4Addr::UNSPECIFIED },
         underlay_mtu: 1500,
         ingress_gateway_address: ingress.then_some(Ipv4Addr::new(172, 18, 0, 2)),
         backend: if choices.mostly(2) { Backend::Ipvs } else { Backend::Nftables },
         mesh_entries: vec![Ipv4Addr::new(10, 0, 0, 2)],
-    });
+    }));
     for number in 0..3_u8 {
         let mut sandbox = SandboxIntent::new(SandboxId::new(format!("{number:012}")).unwrap(), format!("c{number}"));
         for (third, name) in (0..).zip(OVERLAYS) {
             if choices.mostly(2) && state.overlay(&network_id(name)).is_ok() {
                 let mut leg = EndpointIntent::new(NetworkRef::Overlay(network_id(name)));
                 let has_more = state.overlay(&network_id(name)).is_ok_and(|network| !network.more_subnets.is_empty());
-                leg.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third, 30 + number));
-                leg.published = vec![PublishedPort {
-                    host_ip: None,
-                    published: 8080,
-                    target: 80,
-                    protocol: PortProtocol::Tcp,
-                    masquerade: false,
-                }];
+                leg.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third, 4 + number));
+                let (target, protocol) = (80, PortProtocol::Tcp);
+                let port = |published| PublishedPort { host_ip: None, published, target, protocol, masquerade: false };
+                leg.published = (8080..8083).map(port).collect();
                 sandbox.endpoints.push(leg);
             }
         }
@@ -229,8 +227,68 @@ fn contradictions(plan: &Plan) -> Vec<String> {
     found
 }
 
+/// Two states of one node, in which some of the endpoints, services and containers are others: those of `other`.
+fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
+    let (whole, mut kept) = (state_of(octets, None), Choices(kept.iter()));
+    let (record, other) = (whole.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
+    let mut intent = NodeIntent::clone(&record.intent);
+    intent.endpoints.retain(|_| kept.mostly(6));
+    intent.endpoints.extend(other.endpoints.into_iter().filter(|_| !kept.mostly(6)));
+    intent.services.retain(|_| kept.mostly(6));
+    let is_new = |service: &ServiceIntent| intent.service(&service.network, &service.id).is_none();
+    let new: Vec<ServiceIntent> = other.services.into_iter().filter(is_new).collect();
+    intent.services.extend(new);
+    let intent = intent.without_strays();
+    let marks = Arc::new(state::assign_marks(&record.marks, &intent.services));
+    let node = Some(Arc::new(NodeRecord { intent, marks, ..NodeRecord::clone(&record) }));
+    let mut states = (whole.clone(), State { node, ..whole });
+    // Networks that come with their first container are no matter of backends.
+    let is_kept = |record: &SandboxRecord| record.sandbox.endpoints.iter().any(|leg| leg.network == network_id("one"));
+    for state in [&mut states.0, &mut states.1] {
+        state.sandboxes.retain(|_, record| is_kept(record) || kept.mostly(4));
+    }
+    states
+}
+
+/// Whether there were operations of an excerpt. They have to reach the whole plan, and its names the whole file.
+fn follows_its_excerpt(before: &State, after: &State) -> bool {
+    let excerpt = Excerpt::of(before, after).unwrap();
+    for network in &after.node.as_ref().unwrap().intent.networks {
+        let names = |state: &State| {
+            let residents = Residents::new(&state.node.as_ref().unwrap().intent);
+            names_of::overlay(&residents, network, state.ipv6_subnet(network))
+        };
+        let services = &after.node.as_ref().unwrap().intent.services;
+        let stays = |name: &str| services.iter().any(|it| it.network == network.id && names_of::is_of(it, name));
+        let mut file = names(before);
+        file.exchange(&names(&excerpt.before), &names(&excerpt.after), stays);
+        assert_eq!(file, names(after));
+    }
+    let Some(ops) = excerpt.operations() else { return false };
+    // The containers have come and gone by themselves.
+    let mut model = Model(plan_of(&State { node: before.node.clone(), ..after.clone() }));
+    let mesh = Place::Named(names::INGRESS_SANDBOX.to_owned());
+    if let Some((now, then)) = model.0.places.get_mut(&mesh).zip(plan_of(before).places.remove(&mesh)) {
+        (now.firewall, now.firewall_ipv6, now.services) = (then.firewall, then.firewall_ipv6, then.services);
+    }
+    apply::up(&mut model, &ops).unwrap();
+    assert_eq!(diff(&model.0, &plan_of(after)), vec![]);
+    !ops.is_empty()
+}
+
+#[test]
+fn an_excerpt_reaches_the_whole_plan() {
+    let followed = std::cell::Cell::new(0);
+    let many = || proptest::collection::vec(any::<u8>(), 320);
+    proptest!(ProptestConfig::with_cases(512), |(octets in many(), other in many(), kept in many())| {
+        let (before, after) = neighbouring(&octets, &other, &kept);
+        followed.set(followed.get() + usize::from(follows_its_excerpt(&before, &after)));
+    });
+    assert!(followed.get() > 64, "only {} changes were little enough", followed.get());
+}
+
 fn octets() -> impl Strategy<Value = Vec<u8>> {
-    proptest::collection::vec(any::<u8>(), 0..260)
+    proptest::collection::vec(any::<u8>(), 0..320)
 }
 
 proptest! {

@@ -1,6 +1,7 @@
 //! Who is on each overlay, found without looking through everybody.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 
 use crate::ids::{NetworkId, ServiceId};
 use crate::intent::{NodeIntent, OverlayEndpoint, ServiceIntent};
@@ -16,14 +17,30 @@ pub(crate) struct Residents<'a> {
 impl<'a> Residents<'a> {
     /// Those of an intent.
     pub(crate) fn new(intent: &'a NodeIntent) -> Self {
+        Self::of(intent.endpoints.iter().map(Arc::as_ref), intent.services.iter())
+    }
+
+    /// Of the services on a network, those that have a task on this node.
+    pub(crate) fn with_tasks_here(intent: &'a NodeIntent, network: &NetworkId) -> Self {
+        let on_it = intent.endpoints_on(network).iter().map(Arc::as_ref);
+        let here = on_it.clone().filter(|endpoint| endpoint.node_address == intent.data_path_address);
+        let here: HashSet<&ServiceId> = here.filter_map(|endpoint| endpoint.service.as_ref()).collect();
+        let tasks = on_it.filter(|endpoint| endpoint.service.as_ref().is_some_and(|id| here.contains(id)));
+        Self::of(tasks, intent.services.iter().filter(|it| it.network == *network && here.contains(&it.id)))
+    }
+
+    fn of(
+        endpoints: impl Iterator<Item = &'a OverlayEndpoint>,
+        services: impl Iterator<Item = &'a ServiceIntent>,
+    ) -> Self {
         let mut residents = Self::default();
-        for endpoint in &intent.endpoints {
+        for endpoint in endpoints {
             residents.endpoints.entry(&endpoint.network).or_default().push(endpoint);
             if let Some(service) = &endpoint.service {
                 residents.tasks.entry(&endpoint.network).or_default().entry(service).or_default().push(endpoint);
             }
         }
-        for service in &intent.services {
+        for service in services {
             residents.services.entry(&service.network).or_default().push(service);
         }
         residents

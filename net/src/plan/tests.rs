@@ -78,8 +78,8 @@ pub(super) fn overlay(name: &str, third: u8, ingress: bool) -> OverlayIntent {
     }
 }
 
-fn task(network: &str, address: [u8; 4], node: Ipv4Addr, serving: bool) -> OverlayEndpoint {
-    OverlayEndpoint {
+fn task(network: &str, address: [u8; 4], node: Ipv4Addr, serving: bool) -> Arc<OverlayEndpoint> {
+    Arc::new(OverlayEndpoint {
         network: network_id(network),
         address: address.into(),
         node_address: node,
@@ -87,7 +87,7 @@ fn task(network: &str, address: [u8; 4], node: Ipv4Addr, serving: bool) -> Overl
         serving,
         draining: !serving,
         names: vec![format!("web.{}", address[3])],
-    }
+    })
 }
 
 fn node_intent() -> NodeIntent {
@@ -123,7 +123,7 @@ fn state_with(backend: Backend) -> State {
     intent.validate().unwrap();
     let node = NodeRecord {
         version: state::VERSION,
-        marks: state::assign_marks(&BTreeMap::new(), &intent.services),
+        marks: Arc::new(state::assign_marks(&BTreeMap::new(), &intent.services)),
         intent,
         tunnel_address: HERE,
         underlay_mtu: 1500,
@@ -136,12 +136,16 @@ fn state_with(backend: Backend) -> State {
     State {
         networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
         sandboxes: BTreeMap::new(),
-        node: Some(node),
+        node: Some(Arc::new(node)),
         kernel: Kernel::default(),
         way_out_mtu: None,
         ports_elsewhere: false,
         alone: false,
     }
+}
+
+fn record_of(state: &mut State) -> &mut NodeRecord {
+    Arc::make_mut(state.node.as_mut().unwrap())
 }
 
 fn sandbox_on(legs: &[NetworkRef]) -> SandboxIntent {
@@ -259,18 +263,18 @@ fn choices(firewall: Option<Firewall>) -> Vec<Vec<u8>> {
 fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer() {
     let mut state = state_with(Backend::Nftables);
     let there = task("ingress", [10, 0, 0, 5], THERE, true);
-    state.node.as_mut().unwrap().intent.endpoints.push(there);
+    record_of(&mut state).intent.endpoints.push(there);
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
     state.sandboxes.insert(record.intent.id.clone(), record);
     let mesh = Place::Named("ingress_sbox".to_owned());
     let balanced = |state: &State| choices(planned(state).places[&mesh].firewall.clone());
     assert_eq!(choices(host_firewall(&state)), [[172, 18, 0, 3, 0, 80, 0, 0], [172, 18, 0, 2, 0x1f, 0x90, 0, 0]]);
     assert_eq!(balanced(&state), [[10, 0, 0, 5]]);
-    let node = state.node.as_mut().unwrap();
+    let node = record_of(&mut state);
     node.backend = Backend::Ipvs;
     assert_eq!(planned(&state).places[&mesh].services[&0x101].values().copied().collect::<Vec<u32>>(), [0, 1]);
     // Who is to appear as the balancer has to pass it.
-    let node = state.node.as_mut().unwrap();
+    let node = record_of(&mut state);
     node.backend = Backend::Nftables;
     node.intent.services[0].ports[0].masquerade = true;
     assert_eq!(choices(host_firewall(&state)), Vec::<Vec<u8>>::new());
@@ -282,7 +286,7 @@ fn a_task_is_reached_at_the_ports_it_was_made_with() {
     let mut state = state_with(Backend::Nftables);
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
     let before = sandbox_firewall(&state, &record);
-    let node = state.node.as_mut().unwrap();
+    let node = record_of(&mut state);
     node.intent.services[0].ports = vec![PublishedPort {
         host_ip: None,
         published: 8080,
@@ -291,7 +295,7 @@ fn a_task_is_reached_at_the_ports_it_was_made_with() {
         masquerade: false,
     }];
     assert_eq!(sandbox_firewall(&state, &record), before, "its service has been updated, it has not");
-    let node = state.node.as_mut().unwrap();
+    let node = record_of(&mut state);
     node.intent.services.clear();
     assert_eq!(sandbox_firewall(&state, &record), before);
 }
@@ -299,7 +303,7 @@ fn a_task_is_reached_at_the_ports_it_was_made_with() {
 #[test]
 fn legs_with_addresses_in_common_are_refused() {
     let mut state = state_with(Backend::Nftables);
-    let node = state.node.as_mut().unwrap();
+    let node = record_of(&mut state);
     node.intent.networks[1].subnet = "172.18.7.0/24".parse().unwrap();
     let mut intent = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
     intent.endpoints[0].address = Some(Ipv4Addr::new(172, 18, 7, 4));
@@ -309,7 +313,7 @@ fn legs_with_addresses_in_common_are_refused() {
         refused.to_string(),
         "subnet 172.18.7.0/24 overlaps with network skep_gwbridge (172.18.0.0/16): choose another with --subnet"
     );
-    let node = state.node.as_mut().unwrap();
+    let node = record_of(&mut state);
     node.intent.networks[1].internal = true;
     resolve::resolve(&state, &paths, &intent, None).unwrap();
 }
@@ -317,7 +321,7 @@ fn legs_with_addresses_in_common_are_refused() {
 #[test]
 fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
     let mut state = state_with(Backend::Nftables);
-    let node = state.node.as_mut().unwrap();
+    let node = record_of(&mut state);
     node.intent.networks[1].more_subnets = vec!["10.7.0.1/24".parse().unwrap()];
     node.intent.validate().unwrap();
     let mut intent = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
@@ -337,7 +341,7 @@ fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
 fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
     for backend in [Backend::Ipvs, Backend::Nftables] {
         let mut state = state_with(backend);
-        state.node.as_mut().unwrap().intent.services[1].idle_seconds = Some(600);
+        record_of(&mut state).intent.services[1].idle_seconds = Some(600);
         let balancer = |state: &State| planned(state).places[&Place::Named("lb_app000000".to_owned())].clone();
         let time_outs = |firewall: &Option<Firewall>| {
             let ruleset = firewall.clone().unwrap().ruleset.unwrap();
@@ -358,7 +362,7 @@ fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
 fn a_client_gets_the_same_backend_from_nodes_of_both_kinds() {
     let chosen = [Backend::Ipvs, Backend::Nftables].map(|backend| {
         let mut state = state_with(backend);
-        state.node.as_mut().unwrap().intent.services[1].balance = Balance::Source;
+        record_of(&mut state).intent.services[1].balance = Balance::Source;
         let balancer = planned(&state).places[&Place::Named("lb_app000000".to_owned())].clone();
         assert!(balancer.services.is_empty());
         choices(balancer.firewall)
@@ -424,7 +428,7 @@ fn names_lead_to_services_and_serving_tasks() {
     assert_eq!(addresses("web.5"), Some(vec![IpAddr::from([10, 0, 1, 5])]));
     assert_eq!(addresses("web.6"), None);
     assert!(names_of::overlay(&residents, &record.intent.networks[0], None).records.is_empty());
-    let mut record = record.clone();
+    let mut record = NodeRecord::clone(record);
     record.intent.services[1].vip = None;
     let names = names_of::overlay(&Residents::new(&record.intent), &record.intent.networks[1], None);
     let answer = names.get("web").unwrap();
@@ -447,7 +451,7 @@ fn strangers_are_kept_out_where_everybody_is_known_by_his_address() {
         ruleset.chains.iter().any(|chain| chain.name == "strangers")
     };
     assert!(!keeps_out(&state), "somebody's address may be translated");
-    state.node.as_mut().unwrap().intent.untranslated = true;
+    record_of(&mut state).intent.untranslated = true;
     assert!(keeps_out(&state));
 }
 
@@ -487,7 +491,10 @@ fn contradictions_are_refused() {
     };
     assert!(refused(&|intent| intent.networks[0].vni = 4097).contains("another network's"));
     assert!(refused(&|intent| intent.networks[1].ingress = true).contains("two ingress networks"));
-    assert!(refused(&|intent| intent.endpoints[0].address = HERE).contains("outside of its network's subnet"));
+    assert!(
+        refused(&|intent| Arc::make_mut(&mut intent.endpoints[0]).address = HERE)
+            .contains("outside of its network's subnet")
+    );
     assert!(refused(&|intent| intent.endpoints[1] = intent.endpoints[0].clone()).contains("listed twice"));
     assert!(refused(&|intent| intent.services[1].ports = intent.services[0].ports.clone()).contains("ingress"));
     let more = |subnet: &str| vec![subnet.parse().unwrap()];

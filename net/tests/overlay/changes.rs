@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use skep_net::{Balance, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent};
+use skep_net::dns::records;
+use skep_net::{Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent};
 
 use super::common::{inside, on_a_host};
 use super::{APP, INGRESS, Node, TASKS, Task, apply, intent, leave_quietly, network, wire};
@@ -75,14 +77,16 @@ fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
                 idle_seconds: None,
                 ports: Some(port).filter(|_| on == INGRESS).into_iter().collect(),
             });
-            wanted.endpoints.extend((2..5).map(|kind| OverlayEndpoint {
-                network: network(on),
-                address: address(kind),
-                node_address: nodes[(usize::from(low) + usize::from(kind)) % 2].address,
-                service: Some(id.clone()),
-                serving: true,
-                draining: false,
-                names: Vec::new(),
+            wanted.endpoints.extend((2..5).map(|kind| {
+                Arc::new(OverlayEndpoint {
+                    network: network(on),
+                    address: address(kind),
+                    node_address: nodes[(usize::from(low) + usize::from(kind)) % 2].address,
+                    service: Some(id.clone()),
+                    serving: true,
+                    draining: false,
+                    names: Vec::new(),
+                })
             }));
         }
     }
@@ -95,7 +99,7 @@ fn a_change_costs_the_same_among_any_number_of_services() {
         let (_machine, nodes) = wire();
         let operations = |services: u16, serving: bool| {
             let mut wanted = with_services(&nodes, &nodes[0], services);
-            wanted.endpoints.last_mut().unwrap().serving = serving;
+            Arc::make_mut(wanted.endpoints.last_mut().unwrap()).serving = serving;
             let report = nodes[0].run(|net| net.apply_node(&wanted)).unwrap();
             assert!(report.failures.is_empty(), "{report:?}");
             report.operations
@@ -109,6 +113,55 @@ fn a_change_costs_the_same_among_any_number_of_services() {
         // What was changed step by step is what would be made anew.
         assert_eq!(operations(200, true), costs[0]);
         assert_eq!(operations(200, true), 0);
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn others_know_of_a_backend_that_was_written_down_alone() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 200));
+        let paths = node.net.paths();
+        let (record, names) = (paths.run_root.join("net/node.json"), paths.dns_records(&network(APP)));
+        let files = || [&record, &names].map(|path| fs::read(path).unwrap());
+        let tasks = || {
+            records::load(&names)
+                .unwrap()
+                .unwrap()
+                .get("tasks.s199")
+                .unwrap()
+                .addresses
+                .iter()
+                .filter(|it| it.is_ipv4())
+                .count()
+        };
+        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        let written = files();
+        wanted.endpoints.pop();
+        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().operations > 0);
+        assert!(files() == written && tasks() == 2);
+        // As an agent that has started anew, and whoever else reads the record.
+        let other = Net::open(paths.clone()).unwrap();
+        let differences = node.run(|_| other.examine(false)).unwrap();
+        assert!(!format!("{differences:?}").contains("missing"), "{differences:?}");
+        assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
+        assert!(files() != written && tasks() == 2, "at rest the files say all by themselves");
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_backend_that_meets_other_rules_than_were_made_brings_back_all() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 10));
+        wanted.services.iter_mut().for_each(|service| service.balance = Balance::Source);
+        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        inside(&node.net.paths().namespace("ingress_sbox"), "nft", &["flush", "ruleset"]);
+        wanted.endpoints.retain(|endpoint| endpoint.address != Ipv4Addr::new(10, 0, 8, 3));
+        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
         leave_quietly(&nodes);
     });
 }

@@ -144,25 +144,25 @@ fn intent(nodes: &[Node; 2], node: &Node, tasks: &[Task]) -> NodeIntent {
         names: Vec::new(),
     };
     for other in nodes {
-        intent.endpoints.push(endpoint(INGRESS, ingress(2 + other.index as u8), other));
-        intent.endpoints.push(endpoint(APP, app(20 + other.index as u8), other));
+        intent.endpoints.push(endpoint(INGRESS, ingress(2 + other.index as u8), other).into());
+        intent.endpoints.push(endpoint(APP, app(20 + other.index as u8), other).into());
     }
     let web = ServiceId::new("web").unwrap();
     for task in tasks {
         let on = &nodes[task.node];
         for (id, address) in [(APP, app(task.app)), (INGRESS, ingress(task.ingress))] {
-            intent.endpoints.push(OverlayEndpoint {
+            intent.endpoints.push(std::sync::Arc::new(OverlayEndpoint {
                 service: Some(web.clone()),
                 serving: task.serving,
                 draining: !task.serving,
                 names: vec![format!("web.{}", task.number)],
                 ..endpoint(id, address, on)
-            });
+            }));
         }
     }
     let mut client = endpoint(APP, app(10), &nodes[1]);
     client.names.push("cli".to_owned());
-    intent.endpoints.push(client);
+    intent.endpoints.push(client.into());
     let service = |id: &str, vip, ports| ServiceIntent {
         id: web.clone(),
         name: "web".to_owned(),

@@ -19,7 +19,12 @@ fn all_subnets_of_a_network_reach_each_other() {
             wanted.networks[1].more_subnets = vec!["10.20.0.1/24".parse().unwrap()];
             wanted.networks[1].lb_address = Some([app(20), further(21)][node.index]);
             wanted.services[0].vip = Some(further(2));
-            for endpoint in wanted.endpoints.iter_mut().filter(|endpoint| endpoint.network == network(APP)) {
+            for endpoint in wanted
+                .endpoints
+                .iter_mut()
+                .filter(|endpoint| endpoint.network == network(APP))
+                .map(std::sync::Arc::make_mut)
+            {
                 if let last @ (5 | 21) = endpoint.address.octets()[3] {
                     endpoint.address = further(last);
                 }

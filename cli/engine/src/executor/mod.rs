@@ -76,6 +76,8 @@ struct Machine {
     containers: Mutex<Option<HashMap<TaskId, String>>>,
     /// The networks assigned to this node.
     networks: Mutex<Networks>,
+    /// Who is on them.
+    endpoints: Mutex<network::Endpoints>,
     /// The ports of the routing mesh.
     ports: Mutex<HeldPorts>,
     /// Wakes those who wait for containers to change.
@@ -157,8 +159,9 @@ impl NodeExecutor {
         let watcher = watch::Watcher::new()?;
         let pulls = pulls::Pulls::new(runtime.clone(), registries);
         let (containers, networks, ports) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (tried, left) = (Arc::default(), RwLock::default());
-        let machine = Machine { runtime, containers, networks, ports, watcher, pulls, advertised, tried, left };
+        let (endpoints, tried, left) = (Mutex::default(), Arc::default(), RwLock::default());
+        let machine =
+            Machine { runtime, containers, networks, endpoints, ports, watcher, pulls, advertised, tried, left };
         Ok(Self { machine: Arc::new(machine) })
     }
 
@@ -176,6 +179,10 @@ impl Machine {
     /// Where a container's own files are.
     fn directory_of(&self, id: &str) -> PathBuf {
         self.runtime.roots().root.join("containers").join(id)
+    }
+
+    fn endpoints(&self) -> MutexGuard<'_, network::Endpoints> {
+        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn ports(&self) -> MutexGuard<'_, HeldPorts> {

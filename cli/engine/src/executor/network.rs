@@ -1,9 +1,12 @@
 //! From what the managers assign to this node to `net`'s intent.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use ipnet::Ipv4Net;
+use itertools::Itertools;
 use skep_cluster::executor::{Configured, ExecutorError, NodeNetwork};
 use skep_cluster::model::{self, AssignedNetwork, NetworkEndpoint, NetworkKey, NetworkReport, NetworkService};
 use skep_net::{
@@ -24,11 +27,12 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
     let tables = &network.tables;
     if tables.networks.is_empty() && tables.endpoints.is_empty() && network.data_path_addr.is_empty() {
         *machine.networks() = Networks::default();
+        *machine.endpoints() = Endpoints::default();
         machine.ports().retain(&[]);
         make_own(machine.runtime.net(), &[]);
         return machine.runtime.net().teardown_node().map(|()| Configured::default()).map_err(of_net);
     }
-    let (mut intent, mut refused) = intent(network)?;
+    let (mut intent, mut refused) = intent(network, &mut machine.endpoints())?;
     refused.extend(make_own(machine.runtime.net(), &tables.networks));
     let deaf = listeners::settle(machine, &mut intent);
     let report = machine.runtime.net().apply_node(&intent).map_err(of_net)?;
@@ -151,7 +155,10 @@ fn network_id(text: &str) -> Result<NetworkId, ExecutorError> {
 
 /// The intent, and the networks that cannot be in it, by id, with the reason: one that makes no sense must not stand
 /// in the way of the others. Which containers are this node's needs not be told: they connect by themselves.
-pub(super) fn intent(network: &NodeNetwork) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
+fn intent(
+    network: &NodeNetwork,
+    known: &mut Endpoints,
+) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
     let mut refused = HashMap::new();
     let mut intent = NodeIntent::new(network.node_id.to_string(), address(&network.data_path_addr)?);
     let tables = &network.tables;
@@ -168,18 +175,7 @@ pub(super) fn intent(network: &NodeNetwork) -> Result<(NodeIntent, HashMap<model
             }
         }
     }
-    for endpoint in &tables.endpoints {
-        let own = endpoint.node_id == network.node_id;
-        // This node's balancers come with their networks.
-        let balancer = endpoint.task_id.is_empty() && endpoint.names.is_empty();
-        if own && balancer {
-            continue;
-        }
-        match overlay_endpoint(endpoint) {
-            Ok(endpoint) => intent.endpoints.push(endpoint),
-            Err(error) => tracing::error!(address = endpoint.address, %error, "endpoint left out"),
-        }
-    }
+    intent.endpoints = known.follow(network);
     for service in &tables.services {
         match overlay_service(service) {
             Ok(service) => intent.services.push(service),
@@ -188,6 +184,34 @@ pub(super) fn intent(network: &NodeNetwork) -> Result<(NodeIntent, HashMap<model
     }
     intent.sealed = sealed_peers(&intent, &network.keys);
     Ok((intent, refused))
+}
+
+/// The endpoints that were assigned last, each with what it is to `net`, if anything: of thousands, few are others the next time.
+#[derive(Default)]
+pub(super) struct Endpoints(Vec<(Arc<NetworkEndpoint>, Option<Arc<OverlayEndpoint>>)>);
+
+impl Endpoints {
+    /// Those that are assigned now. They are found again as long as they come in the same order.
+    fn follow(&mut self, network: &NodeNetwork) -> Vec<Arc<OverlayEndpoint>> {
+        let read = |endpoint: &NetworkEndpoint| {
+            // This node's balancers come with their networks.
+            if endpoint.node_id == network.node_id && endpoint.task_id.is_empty() && endpoint.names.is_empty() {
+                return None;
+            }
+            let read = overlay_endpoint(endpoint).map(Arc::new);
+            read.inspect_err(|error| tracing::error!(address = endpoint.address, %error, "endpoint left out")).ok()
+        };
+        let known = std::mem::take(&mut self.0).into_iter();
+        let pairs = known.merge_join_by(&network.tables.endpoints, |(old, _), new| match Arc::ptr_eq(old, new) {
+            true => Ordering::Equal,
+            false => (&old.network_id, &old.address).cmp(&(&new.network_id, &new.address)),
+        });
+        self.0.extend(pairs.filter_map(|pair| match pair.left_and_right() {
+            (Some(known), Some(new)) if known.0 == *new => Some(known),
+            (_, new) => new.map(|new| (Arc::clone(new), read(new))),
+        }));
+        self.0.iter().filter_map(|(_, read)| read.clone()).collect()
+    }
 }
 
 /// The other nodes on encrypted overlays, with the keys between them and this one. None, if the keys are not known now.
@@ -301,16 +325,18 @@ mod tests {
 
     #[test]
     fn assignments_become_an_intent() {
-        let endpoint = |node: &str, task: &str, address: &str| NetworkEndpoint {
-            network_id: "net1".into(),
-            address: address.to_owned(),
-            node_id: node.into(),
-            node_addr: "192.168.0.9".to_owned(),
-            task_id: task.into(),
-            service_id: if task.is_empty() { "".into() } else { "svc1".into() },
-            serving: true,
-            draining: task == "t2",
-            ..NetworkEndpoint::default()
+        let endpoint = |node: &str, task: &str, address: &str| {
+            Arc::new(NetworkEndpoint {
+                network_id: "net1".into(),
+                address: address.to_owned(),
+                node_id: node.into(),
+                node_addr: "192.168.0.9".to_owned(),
+                task_id: task.into(),
+                service_id: if task.is_empty() { "".into() } else { "svc1".into() },
+                serving: true,
+                draining: task == "t2",
+                ..NetworkEndpoint::default()
+            })
         };
         let network = NodeNetwork {
             node_id: "n1".into(),
@@ -352,7 +378,7 @@ mod tests {
                 }],
             },
         };
-        let (intent, refused) = intent(&network).unwrap();
+        let (intent, refused) = intent(&network, &mut Endpoints::default()).unwrap();
         assert!(refused.is_empty());
         let peers = intent.sealed.unwrap();
         assert_eq!(peers.len(), 1, "one other node is on the encrypted network");
@@ -369,6 +395,22 @@ mod tests {
         assert_eq!(intent.networks[0].more_subnets, ["10.0.2.1/24".parse().unwrap()]);
     }
 
+    #[test]
+    fn endpoints_that_stay_are_not_read_again() {
+        let endpoint = |last: u8, serving| {
+            let (address, node_addr) = (format!("10.0.1.{last}"), "192.168.0.9".to_owned());
+            let (network_id, task_id) = ("net1".into(), "t".into());
+            Arc::new(NetworkEndpoint { network_id, address, node_addr, task_id, serving, ..NetworkEndpoint::default() })
+        };
+        let (mut network, mut known) = (NodeNetwork::default(), Endpoints::default());
+        network.tables.endpoints = [2, 4, 5, 6].map(|last| endpoint(last, false)).into();
+        let before = known.follow(&network);
+        network.tables.endpoints.splice(..3, [endpoint(3, false), endpoint(5, true)]);
+        let after = known.follow(&network);
+        assert_eq!(after, Endpoints::default().follow(&network));
+        assert!(Arc::ptr_eq(&before[3], &after[2]));
+    }
+
     fn key(number: u32) -> NetworkKey {
         NetworkKey { number, secret: format!("secret {number}"), ..NetworkKey::default() }
     }
@@ -376,7 +418,7 @@ mod tests {
     #[test]
     fn nonsense_is_refused() {
         let network = NodeNetwork { data_path_addr: "nowhere".to_owned(), ..NodeNetwork::default() };
-        assert!(intent(&network).is_err());
+        assert!(intent(&network, &mut Endpoints::default()).is_err());
     }
 
     #[test]
@@ -389,12 +431,14 @@ mod tests {
             driver_options: options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
             ..AssignedNetwork::default()
         };
-        let endpoint = |node_addr: &str| NetworkEndpoint {
-            network_id: "good".into(),
-            address: "10.0.1.5".to_owned(),
-            node_addr: node_addr.to_owned(),
-            task_id: "t".into(),
-            ..NetworkEndpoint::default()
+        let endpoint = |node_addr: &str| {
+            Arc::new(NetworkEndpoint {
+                network_id: "good".into(),
+                address: "10.0.1.5".to_owned(),
+                node_addr: node_addr.to_owned(),
+                task_id: "t".into(),
+                ..NetworkEndpoint::default()
+            })
         };
         let network = NodeNetwork {
             data_path_addr: "192.168.0.1".to_owned(),
@@ -410,7 +454,7 @@ mod tests {
             },
             ..NodeNetwork::default()
         };
-        let (intent, refused) = intent(&network).unwrap();
+        let (intent, refused) = intent(&network, &mut Endpoints::default()).unwrap();
         assert_eq!((intent.networks.len(), intent.endpoints.len()), (1, 1));
         assert!(refused["odd"].contains("the MTU \"x\""), "{refused:?}");
         assert!(refused["secret"].contains("encrypt"), "{refused:?}");

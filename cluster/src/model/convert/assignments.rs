@@ -23,7 +23,7 @@ impl From<api::WorkerState> for NetworkTables {
             underlay_mtu: given.underlay_mtu,
             untranslated: given.untranslated,
             networks: given.networks.into_iter().map(Into::into).collect(),
-            endpoints: given.endpoints.into_iter().map(Into::into).collect(),
+            endpoints: given.endpoints.into_iter().map(|endpoint| Arc::new(endpoint.into())).collect(),
             services: given.services.into_iter().map(Into::into).collect(),
         }
     }
@@ -37,7 +37,7 @@ impl From<NetworkTables> for api::WorkerState {
             underlay_mtu: given.underlay_mtu,
             untranslated: given.untranslated,
             networks: given.networks.into_iter().map(Into::into).collect(),
-            endpoints: given.endpoints.into_iter().map(Into::into).collect(),
+            endpoints: given.endpoints.into_iter().map(|endpoint| Arc::unwrap_or_clone(endpoint).into()).collect(),
             services: given.services.into_iter().map(Into::into).collect(),
         }
     }

@@ -1,0 +1,95 @@
+//! Which connections the kernel is to forget once rules have changed. It follows from the present state alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use skep_common::PortProtocol;
+
+use crate::balance::is_for_rules;
+use crate::diff::Op;
+use crate::ids::NetworkId;
+use crate::intent::OverlayIntent;
+use crate::linux::Linux;
+use crate::model::{Layer, Place};
+use crate::net::forget_untranslated;
+use crate::results::{Backend, Endpoint};
+use crate::state::{NodeRecord, State};
+use crate::{ipv6, plan, ports};
+
+/// Whether rules for routed packets are changed in a place.
+pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
+    ops.iter().any(|op| match op {
+        Op::SetFirewall { place: changed, ruleset, .. } | Op::AmendFirewall { place: changed, ruleset, .. } => {
+            changed == place && ruleset.layer != Layer::Frames
+        }
+        _ => false,
+    })
+}
+
+/// Forgets connections that lead nowhere, in the places where rules are new.
+pub(super) fn forget(state: &State, linux: &mut Linux, has_new_rules: impl Fn(&Place) -> bool) {
+    let Some(node) = &state.node else { return };
+    forget_lost_backends(node, linux, &has_new_rules);
+    if node.ingress_gateway_address.is_some() && has_new_rules(&Place::Host) {
+        // Senders to ports that the mesh publishes over UDP are seen as new.
+        let published = node.intent.services.iter().flat_map(|service| &service.ports);
+        let udp = published.filter(|port| port.protocol == PortProtocol::Udp);
+        let udp: Vec<u16> = udp.map(|port| port.published).collect();
+        forget_untranslated(&udp, linux);
+        forget_senders(state, node, &udp, linux);
+    }
+}
+
+/// Whom the host itself leads over UDP, by one of these ports, to a task of this node that gets nothing new: he goes on to
+/// another, as whoever comes by way of the balancer does.
+fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], linux: &mut Linux) {
+    let Some(ingress) = node.ingress().filter(|_| !published.is_empty()) else { return };
+    let serving = node.intent.endpoints.iter().filter(|endpoint| endpoint.network == ingress.id && endpoint.serving);
+    let serving: BTreeSet<Ipv4Addr> = serving.map(|endpoint| endpoint.address).collect();
+    let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !serving.contains(&leg.address.addr());
+    let sandboxes = state.sandboxes.values().map(|record| &record.sandbox);
+    let passed_over = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_passed_over));
+    let doors = passed_over.flat_map(|sandbox| {
+        let ipv6 = ports::published_ipv6_address(&sandbox.endpoints).map(IpAddr::from);
+        ports::published_address(sandbox).map(IpAddr::from).into_iter().chain(ipv6)
+    });
+    let doors: BTreeSet<IpAddr> = doors.collect();
+    if !doors.is_empty() {
+        linux.forget(&Place::Host, |connection| {
+            connection.is_movable()
+                && published.contains(&connection.destination_port)
+                && doors.contains(&connection.answered_by)
+        });
+    }
+}
+
+/// Connections to backends that are gone are refused then instead of hanging, and who sends over UDP, where nobody says goodbye,
+/// goes on to another backend as soon as his own gets nothing new. IPVS does so by itself, but has no part in those
+/// of IPv6, and of services that are left to rules.
+fn forget_lost_backends(node: &NodeRecord, linux: &mut Linux, has_new_rules: impl Fn(&Place) -> bool) {
+    let ruled = node.intent.services.iter().filter(|service| {
+        is_for_rules(service.balance, service.idle_seconds, service.ports.iter().map(|port| port.protocol))
+    });
+    let ruled: BTreeSet<&NetworkId> = ruled.map(|service| &service.network).collect();
+    let is_ours_in_ipv4 = |network: &OverlayIntent| node.backend == Backend::Nftables || ruled.contains(&network.id);
+    let is_ours = |network: &OverlayIntent| is_ours_in_ipv4(network) || network.ipv6_subnet.is_some();
+    let balanced = |network: &&OverlayIntent| {
+        network.lb_address.is_some() && is_ours(network) && has_new_rules(&plan::balancer_place(network))
+    };
+    for network in node.intent.networks.iter().filter(balanced) {
+        let present = node.intent.endpoints_on(&network.id).iter().filter(|endpoint| endpoint.is_there());
+        let present: BTreeMap<Ipv4Addr, bool> =
+            present.map(|endpoint| (endpoint.address, endpoint.service.is_none() || endpoint.serving)).collect();
+        let has_ipv4 = is_ours_in_ipv4(network);
+        linux.forget(&plan::balancer_place(network), |connection| {
+            let backend = match connection.answered_by {
+                IpAddr::V4(backend) => Some(backend).filter(|_| has_ipv4),
+                IpAddr::V6(backend) => network.ipv6_subnet.and_then(|subnet| ipv6::ipv4_beside(subnet, backend)),
+            };
+            let Some(backend) = backend else { return false };
+            connection.answered_by != connection.destination
+                && network.subnet_of(backend).is_some()
+                && present.get(&backend).is_none_or(|serves| !serves && connection.is_movable())
+        });
+    }
+}

@@ -1,0 +1,175 @@
+//! What a change of backends and services concerns, and nothing else: so it is planned at the cost of the change. Pure.
+//!
+//! What is planned for one service follows from nothing of another. So the few that change are planned as they were and as they
+//! are to be, as if there were no others, and what tells the two plans apart is what tells the whole ones apart. Property
+//! (tested): its operations reach the whole plan. Where a change is more than that, there is no excerpt, or no operations.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use itertools::{EitherOrBoth, Itertools};
+
+use crate::amended::Amendment;
+use crate::diff::{self, Op};
+use crate::ids::{NetworkId, ServiceId};
+use crate::intent::{EndpointKey, NodeIntent, OverlayEndpoint};
+use crate::model::{Place, Plan};
+use crate::plan;
+use crate::state::{NodeRecord, State};
+
+/// A service on one network.
+type Presence<'a> = (&'a NetworkId, &'a ServiceId);
+
+/// Of two states, what is concerned by that in which they differ.
+#[derive(Debug)]
+pub(crate) struct Excerpt {
+    pub(crate) before: State,
+    pub(crate) after: State,
+    /// The overlays on which something differs.
+    pub(crate) networks: BTreeSet<NetworkId>,
+    /// The endpoints that differ, as they are now.
+    pub(crate) endpoints: Vec<Amendment<EndpointKey, Arc<OverlayEndpoint>>>,
+}
+
+impl Excerpt {
+    /// Of two states whose intents have no strays; `None` unless only containers, endpoints and services differ.
+    pub(crate) fn of(before: &State, after: &State) -> Option<Self> {
+        let (old, new) = before.node.as_deref().zip(after.node.as_deref())?;
+        if before.kernel != after.kernel || before.gateway_bridge() != after.gateway_bridge() || !old.has_frame_of(new)
+        {
+            return None;
+        }
+        let changed = differing(&old.intent.endpoints, &new.intent.endpoints, |endpoint| endpoint.key());
+        let either = || changed.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|endpoint| &***endpoint);
+        let listed = differing(&old.intent.services, &new.intent.services, |service| service.key());
+        let services: HashSet<Presence<'_>> = either()
+            .chain(of_other_containers(before, after, &new.intent))
+            .filter_map(|endpoint| Some((&endpoint.network, endpoint.service.as_ref()?)))
+            .chain(listed.iter().filter_map(|(old, new)| Some(old.or(*new)?.key())))
+            .collect();
+        let unchanged = beside(&new.intent, &services, either());
+        let side = |state: &State, record: &NodeRecord, own: Vec<&Arc<OverlayEndpoint>>| {
+            let endpoints = unchanged.iter().chain(&own).map(|endpoint| Arc::clone(endpoint)).collect();
+            State { node: Some(Arc::new(with_only(record, &services, endpoints))), ..state.clone() }
+        };
+        let networks = either().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| *network));
+        let amendment = |(old, new): &(Option<&Arc<OverlayEndpoint>>, Option<&Arc<OverlayEndpoint>>)| {
+            old.or(*new).map(|endpoint| ((endpoint.network.clone(), endpoint.address), new.cloned()))
+        };
+        Some(Self {
+            before: side(before, old, changed.iter().filter_map(|(old, _)| *old).collect()),
+            after: side(after, new, changed.iter().filter_map(|(_, new)| *new).collect()),
+            networks: networks.cloned().collect(),
+            endpoints: changed.iter().filter_map(amendment).collect(),
+        })
+    }
+
+    /// What has to be done; `None` where something changes that services have in common, of which it is not known here whether
+    /// others still need it.
+    pub(crate) fn operations(&self) -> Option<Vec<Op>> {
+        // Containers bring the host's rules up to date as they come and go, and leave the balancers as they are.
+        let at_host = State { node: self.before.node.clone(), ..self.after.clone() };
+        let ops = diff::diff(&self.plan(&self.before, &at_host), &self.plan(&self.after, &self.after));
+        ops.into_iter().map(of_single_services).collect()
+    }
+
+    fn plan(&self, of_overlays: &State, of_host: &State) -> Plan {
+        let mut plan = plan::overlays(of_overlays, &self.networks);
+        let host = plan.space(&Place::Host);
+        (host.firewall, host.firewall_ipv6) = (plan::host_firewall(of_host), plan::host_firewall_ipv6(of_host));
+        plan
+    }
+
+    /// Whether somebody who may have connections is gone, or gets nothing new.
+    pub(crate) fn loses_endpoints(&self) -> bool {
+        let both = self.before.node.as_ref().zip(self.after.node.as_ref());
+        both.is_none_or(|(before, after)| before.intent.loses_endpoints(&after.intent))
+    }
+}
+
+/// Of two lists in the order of their keys, what is not the same in both.
+fn differing<'a, T: PartialEq, K: Ord>(
+    old: &'a [T],
+    new: &'a [T],
+    key: impl Fn(&'a T) -> K,
+) -> Vec<(Option<&'a T>, Option<&'a T>)> {
+    // What is shared is equal without a look into it.
+    let order = |old: &&'a T, new: &&'a T| if old == new { std::cmp::Ordering::Equal } else { key(old).cmp(&key(new)) };
+    let pairs = old.iter().merge_join_by(new, order).map(EitherOrBoth::left_and_right);
+    pairs.filter(|(old, new)| old != new).collect()
+}
+
+/// The endpoints of containers that have come, gone or changed: whether the host leads to one by itself depends on that.
+fn of_other_containers<'a>(
+    before: &'a State,
+    after: &'a State,
+    intent: &'a NodeIntent,
+) -> impl Iterator<Item = &'a OverlayEndpoint> {
+    let only_in = |one: &'a State, other: &'a State| {
+        one.sandboxes.iter().filter(|(id, record)| other.sandboxes.get(*id) != Some(*record)).map(|(_, record)| record)
+    };
+    let legs = only_in(before, after).chain(only_in(after, before)).flat_map(|record| &record.sandbox.endpoints);
+    legs.filter_map(|leg| intent.endpoint(&leg.network, leg.address.addr()))
+}
+
+/// The endpoints that have not `changed` and belong in the excerpt: the other tasks of these services, and of each node of
+/// which something has changed one that stays, for frames are taken from a node as long as it has any.
+fn beside<'a>(
+    intent: &'a NodeIntent,
+    services: &HashSet<Presence<'_>>,
+    changed: impl Iterator<Item = &'a OverlayEndpoint>,
+) -> Vec<&'a Arc<OverlayEndpoint>> {
+    let (keys, mut nodes): (HashSet<(&NetworkId, Ipv4Addr)>, BTreeSet<Ipv4Addr>) =
+        changed.map(|endpoint| (endpoint.key(), endpoint.node_address)).unzip();
+    // Few are compared sooner than one is hashed.
+    let ids: BTreeSet<&ServiceId> = services.iter().map(|(_, service)| *service).collect();
+    let is_of_services = |endpoint: &OverlayEndpoint| {
+        endpoint.service.as_ref().is_some_and(|id| ids.contains(id) && services.contains(&(&endpoint.network, id)))
+    };
+    let belongs = |endpoint: &&Arc<OverlayEndpoint>| {
+        let is_kept =
+            (is_of_services(endpoint) || nodes.contains(&endpoint.node_address)) && !keys.contains(&endpoint.key());
+        if is_kept {
+            nodes.remove(&endpoint.node_address);
+        }
+        is_kept
+    };
+    intent.endpoints.iter().filter(belongs).collect()
+}
+
+/// The record with these services and endpoints alone.
+fn with_only(
+    record: &NodeRecord,
+    services: &HashSet<Presence<'_>>,
+    mut endpoints: Vec<Arc<OverlayEndpoint>>,
+) -> NodeRecord {
+    endpoints.sort_by(|one, other| one.key().cmp(&other.key()));
+    let services = services.iter().sorted().filter_map(|(network, id)| record.intent.service(network, id));
+    let intent = NodeIntent { services: services.cloned().collect(), endpoints, ..record.intent.frame() };
+    let marks: BTreeMap<String, u32> =
+        intent.services.iter().filter_map(|service| record.mark_entry(service)).collect();
+    NodeRecord { intent, marks: Arc::new(marks), mesh_entries: record.mesh_entries.clone(), ..*record }
+}
+
+/// The operation as it is carried out among all other services, if it leaves alone what they have.
+fn of_single_services(op: Op) -> Option<Op> {
+    match op {
+        Op::SetFirewall { place, ruleset, before } => {
+            let before = before.filter(|before| before.has_frame_of(&ruleset))?;
+            Some(Op::AmendFirewall { place, before, ruleset, digest: None })
+        }
+        Op::AddAddress { .. }
+        | Op::RemoveAddress { .. }
+        | Op::SetNeighbour { .. }
+        | Op::RemoveNeighbour { .. }
+        | Op::SetForwarding { .. }
+        | Op::RemoveForwarding { .. }
+        | Op::AddService { .. }
+        | Op::RemoveService { .. }
+        | Op::SetBalance { .. }
+        | Op::SetBackend { .. }
+        | Op::RemoveBackend { .. } => Some(op),
+        _ => None,
+    }
+}

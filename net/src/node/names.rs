@@ -1,0 +1,78 @@
+//! The record files of the node's overlays, which it alone writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Excerpt;
+use crate::amended::{self, Amended};
+use crate::dns::records::{Answer, RecordFile};
+use crate::error::Result;
+use crate::files::{self, NetPaths};
+use crate::ids::NetworkId;
+use crate::intent::{OverlayIntent, ServiceIntent};
+use crate::plan::{Residents, names_of};
+use crate::state::{NodeRecord, State};
+
+/// What the files say.
+#[derive(Debug, Default)]
+pub(super) struct Names(BTreeMap<NetworkId, (RecordFile, Amended<String, Answer>)>);
+
+impl Names {
+    /// Writes the names of every overlay on which others are than `before`; with nothing before, of all.
+    ///
+    /// # Errors
+    /// A file cannot be written, or one of a network that is gone not be removed.
+    pub(super) fn write(&mut self, paths: &NetPaths, state: &State, before: Option<&NodeRecord>) -> Result<()> {
+        let mut earlier = std::mem::take(&mut self.0);
+        if let Some(node) = &state.node {
+            let (now, then) = (Residents::new(&node.intent), before.map(|record| Residents::new(&record.intent)));
+            for network in &node.intent.networks {
+                let agrees = then.as_ref().is_some_and(|then| now.agree(then, &network.id));
+                let written = match earlier.remove(&network.id).filter(|_| agrees) {
+                    Some(written) => written,
+                    None => {
+                        let names = of(state, &now, network);
+                        let file = Amended::store(&paths.dns_records(&network.id), &names)?;
+                        (names, file)
+                    }
+                };
+                self.0.insert(network.id.clone(), written);
+            }
+        }
+        let known: BTreeSet<&str> = state.networks.keys().chain(self.0.keys()).map(NetworkId::as_str).collect();
+        let directory = paths.run_root.join("dns");
+        for name in files::names_in(&directory)? {
+            let network = name.strip_suffix(".json").filter(|network| !network.starts_with('.'));
+            if network.is_some_and(|network| !known.contains(network)) {
+                amended::remove(&directory.join(&name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes those that differ in an excerpt of `whole`.
+    ///
+    /// # Errors
+    /// A file cannot be written: all have to be the next time.
+    pub(super) fn amend(&mut self, paths: &NetPaths, whole: &NodeRecord, excerpt: &Excerpt) -> Result<()> {
+        let Some((before, after)) = excerpt.before.node.as_ref().zip(excerpt.after.node.as_ref()) else {
+            return Ok(());
+        };
+        let (then, now) = (Residents::new(&before.intent), Residents::new(&after.intent));
+        for network in excerpt.networks.iter().filter_map(|id| whole.overlay(id)) {
+            let Some((names, file)) = self.0.get_mut(&network.id) else { continue };
+            let services = || whole.intent.services.iter().filter(|service| service.network == network.id);
+            let stays = |name: &str| services().any(|service: &ServiceIntent| names_of::is_of(service, name));
+            let changes =
+                names.exchange(&of(&excerpt.before, &then, network), &of(&excerpt.after, &now, network), stays);
+            file.amend(&paths.dns_records(&network.id), names, names.records.len(), changes)?;
+        }
+        Ok(())
+    }
+}
+
+fn of(state: &State, residents: &Residents<'_>, network: &OverlayIntent) -> RecordFile {
+    let mut names = names_of::overlay(residents, network, state.ipv6_subnet(network));
+    // Who is on an overlay goes out by way of this bridge.
+    names.subnets.extend(state.gateway_bridge().map(names_of::subnets).unwrap_or_default());
+    names
+}

@@ -1,0 +1,141 @@
+//! The node's record: what is chosen here for an intent, and how others read it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use skep_common::files::load;
+
+use crate::amended::{self, Amended, Stamp};
+use crate::error::{Error, Result};
+use crate::intent::{EndpointKey, NodeIntent, OverlayEndpoint};
+use crate::linux::Linux;
+use crate::model::{Family, Place};
+use crate::net::Net;
+use crate::netlink::route;
+use crate::results::Backend;
+use crate::state::{self, NodeRecord, State};
+use crate::{ipam, names};
+
+/// MTU taken for the underlay when no link holds the data-path address, in octets.
+const USUAL_MTU: u32 = 1500;
+
+/// The record's file, whose endpoints are amended.
+pub(super) type RecordFile = Amended<EndpointKey, Arc<OverlayEndpoint>>;
+
+impl Net {
+    /// The node's record, without strays; `None` outside of a swarm. Who has written it need not read it.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub(crate) fn node(&self) -> Result<Option<Arc<NodeRecord>>> {
+        let path = self.paths.node();
+        if let Some(applied) = self.applied().as_ref().filter(|applied| applied.file.is_at(&path)) {
+            return Ok(Some(Arc::clone(&applied.record)));
+        }
+        let Some(stamp) = Stamp::of(&path) else { return Ok(None) };
+        let Some(mut record) = load::<NodeRecord>(&path)? else { return Ok(None) };
+        let amendments: BTreeMap<EndpointKey, Option<Arc<OverlayEndpoint>>> =
+            amended::amendments(&path, Some(stamp))?.into_iter().collect();
+        let amended: BTreeSet<_> = amendments.keys().map(|(network, address)| (network, *address)).collect();
+        record.intent.endpoints.retain(|endpoint| !amended.contains(&endpoint.key()));
+        record.intent.endpoints.extend(amendments.into_values().flatten());
+        record.intent = record.intent.without_strays();
+        Ok(Some(Arc::new(record)))
+    }
+
+    /// Which load balancer this node uses: the one that was chosen, or else IPVS if the kernel has it.
+    pub fn load_balancer(&self) -> Backend {
+        let in_use = self.node().ok().flatten().map(|record| record.backend);
+        self.balancer(in_use, &mut Linux::new(&self.paths))
+    }
+
+    /// The one in use stays, unless another is chosen: with it go all connections.
+    fn balancer(&self, in_use: Option<Backend>, linux: &mut Linux) -> Backend {
+        if let Some(known) = self.chosen_balancer.or(in_use) {
+            return known;
+        }
+        match linux.ipvs_family() {
+            Ok(Some(_)) => Backend::Ipvs,
+            Ok(None) => Backend::Nftables,
+            Err(failure) => {
+                tracing::warn!(%failure, "asking the kernel for IPVS");
+                Backend::Nftables
+            }
+        }
+    }
+
+    /// The record for an intent: what was chosen `before` stays.
+    pub(super) fn node_record(
+        &self,
+        state: &State,
+        before: Option<&NodeRecord>,
+        intent: NodeIntent,
+        linux: &mut Linux,
+    ) -> Result<NodeRecord> {
+        let (mut underlay_mtu, is_local) = underlay(linux, intent.data_path_address)?;
+        let mut tunnel_address = if is_local { intent.data_path_address } else { Ipv4Addr::UNSPECIFIED };
+        // An address that is gone for a moment, while a lease is renewed say, is no reason to make every tunnel anew.
+        if let Some(known) = before.filter(|known| !is_local && known.tunnel_address == intent.data_path_address) {
+            (tunnel_address, underlay_mtu) = (known.tunnel_address, known.underlay_mtu);
+        }
+        let ingress = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
+        let held = before.and_then(|record| record.ingress_gateway_address);
+        let marks = match before {
+            Some(before) if before.intent.services == intent.services => Arc::clone(&before.marks),
+            Some(before) => Arc::new(state::assign_marks(&before.marks, &intent.services)),
+            None => Arc::new(state::assign_marks(&BTreeMap::new(), &intent.services)),
+        };
+        Ok(NodeRecord {
+            version: state::VERSION,
+            marks,
+            tunnel_address,
+            underlay_mtu,
+            ingress_gateway_address: match ingress {
+                Some(_) => Some(held.map_or_else(|| mesh_address(state), Ok)?),
+                None => None,
+            },
+            backend: self.balancer(before.map(|record| record.backend), linux),
+            mesh_entries: mesh_entries(&intent),
+            intent,
+        })
+    }
+}
+
+/// Over which balancers clients of the mesh come in, on any node.
+fn mesh_entries(intent: &NodeIntent) -> Vec<Ipv4Addr> {
+    let Some(ingress) = intent.networks.iter().find(|network| network.ingress) else { return Vec::new() };
+    let others = intent
+        .endpoints_on(&ingress.id)
+        .iter()
+        .filter(|endpoint| endpoint.service.is_none() && endpoint.names.is_empty());
+    let all: BTreeSet<Ipv4Addr> = ingress.lb_address.into_iter().chain(others.map(|other| other.address)).collect();
+    all.into_iter().collect()
+}
+
+/// The mesh's address on the gateway bridge.
+fn mesh_address(state: &State) -> Result<Ipv4Addr> {
+    let missing = || Error::NetworkNotFound { name: names::GATEWAY_BRIDGE.to_owned() };
+    let bridge = state.gateway_bridge().ok_or_else(missing)?;
+    let subnet = bridge.subnet.ok_or_else(missing)?;
+    let free = ipam::lowest_free(&subnet, bridge.ip_range.as_ref(), &state.used_addresses(bridge));
+    free.ok_or_else(|| Error::SubnetExhausted { network: bridge.name.clone(), subnet: subnet.into() })
+}
+
+/// MTU of the link that holds an address, and whether one does. Without one: the smallest of the
+/// links with a default route, over which its packets will leave.
+pub(crate) fn underlay(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, bool)> {
+    let failed = |source| Error::Observe { what: "links", place: Place::Host.to_string(), source };
+    let socket = linux.route(&Place::Host)?;
+    let mtu_of = |index| route::link_at(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
+    let addresses = route::addresses(socket, Family::Ipv4).map_err(failed)?;
+    if let Some((index, _)) = addresses.iter().find(|(_, held)| held.addr() == address) {
+        return Ok((mtu_of(*index).map_or(USUAL_MTU, |mtu| mtu.min(MTU_MAX)), true));
+    }
+    let routes = route::routes(socket, Family::Ipv4).map_err(failed)?;
+    let defaults = routes.iter().filter(|route| route.destination.prefix_len() == 0);
+    Ok((defaults.filter_map(|route| mtu_of(route.link)).min().unwrap_or(USUAL_MTU), false))
+}
+
+/// The largest MTU an Ethernet link can have; the loopback's is larger, in octets.
+const MTU_MAX: u32 = 65_535;
