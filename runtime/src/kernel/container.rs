@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use libcontainer::container::Container;
 use libcontainer::container::builder::ContainerBuilder;
+use libcontainer::error::LibcontainerError;
 use libcontainer::oci_spec::runtime::Spec;
 use libcontainer::syscall::syscall::SyscallType;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
@@ -18,7 +19,7 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
 use skep_common::id_map::in_user_namespace;
 
-use super::cgroup::{self, Paths};
+use super::cgroup::{self, Cover, Paths};
 use super::config::{DeviceNode, KernelConfig, Namespace};
 use super::error::{KernelError, ProcessError, Result};
 use super::inside::{self, Inside};
@@ -159,9 +160,10 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
         found: Rc::default(),
         terminal: Rc::default(),
     };
-    spec::write(config, bundle)?;
+    let cover = Cover::new(bundle)?;
+    spec::write(config, bundle, cover.detour())?;
     let built = build(config, bundle, stdio, executor);
-    drop((far_end, cgroup_handles));
+    drop((far_end, cgroup_handles, cover));
 
     let mut report = Report::default();
     let container = match built {
@@ -196,7 +198,6 @@ fn prepare(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, P
     };
     let confinement = Confinement::of(config, warnings)?;
     let plan = Plan::new(&config.process, config.privileged, filter, confinement, warnings)?;
-    cgroup::hide()?;
     let cgroups = Paths::find(&config.cgroup)?;
     let mut resources = config.resources.clone();
     let usable = config.device_nodes.iter().filter(|node| !node.permissions.is_empty());
@@ -213,9 +214,9 @@ fn system(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
 
 fn build(config: &KernelConfig, bundle: &Path, stdio: Stdio, executor: Init) -> Result<Container> {
     let hooks: Vec<String> = config.hooks.iter().map(|hook| hook.path.display().to_string()).collect();
-    let create = |error| match hooks.is_empty() {
-        true => KernelError::Create(Box::new(error)),
-        false => KernelError::CreateWithHooks { hooks: hooks.join(", "), source: Box::new(error) },
+    let create = |error| match (without_clean_up(error), hooks.is_empty()) {
+        (source, true) => KernelError::Create(source),
+        (source, false) => KernelError::CreateWithHooks { hooks: hooks.join(", "), source },
     };
     let state = config.state_dir.join(&config.id);
     if state.exists() {
@@ -233,6 +234,12 @@ fn build(config: &KernelConfig, bundle: &Path, stdio: Stdio, executor: Init) -> 
     };
     builder = builder.with_stdin(stream(stdin)?).with_stdout(stream(stdout)?).with_stderr(stream(stderr)?);
     builder.as_init(bundle).with_systemd(false).build().map_err(create)
+}
+
+/// Without that libcontainer could not remove what it took for a cgroup, see [`Cover`]: we clean up after it.
+fn without_clean_up(error: LibcontainerError) -> Box<LibcontainerError> {
+    let cause = error.to_string().split_once(". error during cleanup").map(|(cause, _)| cause.to_owned());
+    Box::new(cause.map_or(error, LibcontainerError::Other))
 }
 
 /// A descriptor above the standard streams: libcontainer copies it onto one and closes it.

@@ -89,7 +89,7 @@ pub(super) fn create(
     furniture.add_files()?;
     let memory_files = furniture.add_memory_files()?;
     // Hooks may look there.
-    spec::write(config, directory)?;
+    spec::write(config, directory, None)?;
     let gate = config.state_dir.join(&config.id);
     fs::create_dir_all(&gate).map_err(|source| file_error("create", &gate, source))?;
     let shut = Gate::make(&gate).map_err(|source| file_error("make a gate in", &gate, source))?;

@@ -73,14 +73,18 @@ fn namespace(kind: &str, wanted: &Namespace) -> Option<Value> {
     }
 }
 
-/// Writes config.json into the bundle.
-pub(super) fn write(config: &KernelConfig, bundle: &Path) -> Result<()> {
+/// Writes config.json into the bundle, with another `cgroup` than the container's if one is given.
+pub(super) fn write(config: &KernelConfig, bundle: &Path, cgroup: Option<&Path>) -> Result<()> {
     let path = bundle.join("config.json");
     let file_error = |action| {
         let path = path.clone();
         move |source| KernelError::File { action, path, source }
     };
-    let text = serde_json::to_vec(&specification(config)?).map_err(|error| file_error("encode")(error.into()))?;
+    let mut specification = specification(config)?;
+    if let Some(cgroup) = cgroup {
+        specification["linux"]["cgroupsPath"] = cgroup.to_string_lossy().into();
+    }
+    let text = serde_json::to_vec(&specification).map_err(|error| file_error("encode")(error.into()))?;
     std::fs::write(&path, text).map_err(file_error("write"))
 }
 

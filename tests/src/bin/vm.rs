@@ -97,7 +97,8 @@ fn main() -> ExitCode {
 
 /// The tests of the front door that meet another kernel here than on the machine itself: its addresses, IPVS, cgroup v2.
 /// Who may join, and whose images may be pulled, is no business of a kernel.
-const ABOUT_THE_KERNEL: [&str; 13] = [
+const ABOUT_THE_KERNEL: [&str; 14] = [
+    "containers::the_hosts_cgroups_are_seen",
     "network::",
     "ipv6",
     "connect::containers_are_on_the_nodes_own_network",

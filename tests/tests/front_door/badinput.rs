@@ -251,7 +251,12 @@ fn without_root() {
 
 /// `run -m 64m` in a mount namespace that `hide`, a shell script, has prepared.
 fn run_limited(node: &Node, hide: &str) -> program::Finished {
-    let inner = node.command(&["run", "--rm", "-m", "64m", "busybox", "true"]);
+    run_after(node, hide, &["run", "--rm", "-m", "64m", "busybox", "true"])
+}
+
+/// The same with other words.
+fn run_after(node: &Node, hide: &str, words: &[&str]) -> program::Finished {
+    let inner = node.command(words);
     let mut command = Command::new("/usr/bin/unshare");
     command.args(["--mount", "--propagation=private", "/bin/sh", "-c"]);
     command.arg(format!("{hide}; exec {}", program::shown(&inner)));
@@ -273,6 +278,11 @@ fn without_cgroups() {
     if Path::new("/sys/fs/cgroup/memory/tasks").exists() {
         let refused = run_limited(node, "/bin/busybox umount /sys/fs/cgroup/memory");
         refused.fails_saying(125, &["no cgroup controller \"memory\"", "leave the limit out or enable the controller"]);
+        // As on CentOS 8, and with the hierarchies among the container's mounts, where libcontainer would find them.
+        let only_version_1 = "/bin/busybox umount /sys/fs/cgroup/unified";
+        run_limited(node, only_version_1).ok();
+        let words = ["run", "--rm", "-v", "/sys:/host:ro", "busybox", "ls", "/host/fs/cgroup/memory/tasks"];
+        run_after(node, only_version_1, &words).ok();
     }
     nothing_left(node);
 }

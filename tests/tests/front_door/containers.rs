@@ -189,6 +189,24 @@ fn cgroups_are_written_to_by_who_may() {
     assert!(writable.contains(" rw,"), "{writable}");
 }
 
+/// As programs that watch a machine's containers are run, and those that bring a systemd.
+#[test]
+fn the_hosts_cgroups_are_seen_where_they_are_mounted_in_every_life() {
+    let lab = Lab::shared(1);
+    let node = lab.node(1);
+    // With version 1 they are in directories.
+    let look = "for at in /host/fs/cgroup /groups; do ls $at/cgroup.procs $at/*/cgroup.procs 2>/dev/null | grep -q . \
+                && echo seen; done; grep -q $(hostname) /proc/self/cgroup && echo own; false";
+    let mounts = ["-v", "/sys:/host:ro", "-v", "/sys/fs/cgroup:/groups:ro", "--cgroupns", "host"];
+    let words = ["run", "-d", "--name", "watcher", "--restart", "on-failure:1"];
+    node.skep(&[&words[..], &mounts, &["busybox", "sh", "-c", look]].concat()).ok();
+    wait_until(Duration::from_secs(60), "both lives to have looked", || {
+        let seen = node.skep(&["logs", "watcher"]).ok();
+        (seen == "seen\nseen\nown\nseen\nseen\nown").then_some(()).ok_or(seen)
+    });
+    node.skep(&["rm", "-f", "watcher"]).ok();
+}
+
 #[test]
 fn what_docker_is_set_to_counts() {
     let lab = Lab::shared(1);

@@ -2,20 +2,15 @@
 
 use std::fs;
 use std::io::{self, BufRead, BufReader};
-use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use nix::fcntl::{OFlag, open};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sched::{CloneFlags, unshare};
-use nix::sys::stat::Mode;
 use nix::unistd::{AccessFlags, access};
 use skep_common::id_map::in_user_namespace;
 
 use super::{KernelError, Result, cgroup_error, systemd};
 
-const ROOT: &str = "/sys/fs/cgroup";
+pub(super) const ROOT: &str = "/sys/fs/cgroup";
 /// So much of the table of mounts is asked for at a time, bytes.
 const PAGE: usize = 4096;
 
@@ -87,7 +82,7 @@ impl Hierarchy {
 }
 
 /// Set once this process has hidden the host's hierarchies from its mount namespace.
-static HIDDEN: OnceLock<Vec<Hierarchy>> = OnceLock::new();
+pub(super) static HIDDEN: OnceLock<Vec<Hierarchy>> = OnceLock::new();
 
 /// All hierarchies of this host; for an ordinary user, what of them is his: often nothing. It may move his process to where he
 /// has some.
@@ -119,7 +114,7 @@ pub(crate) fn hierarchies() -> Result<Vec<Hierarchy>> {
 }
 
 /// Those that this process sees.
-fn mounted() -> Result<Vec<Hierarchy>> {
+pub(super) fn mounted() -> Result<Vec<Hierarchy>> {
     let table = Path::new("/proc/self/mountinfo");
     // One line for each that the kernel has.
     let all = fs::read_to_string("/proc/self/cgroup").map_or(usize::MAX, |own| own.lines().count());
@@ -223,46 +218,6 @@ pub(crate) fn unescape(text: &str) -> String {
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()
-}
-
-/// Takes the host's hierarchies out of this process' mount namespace, which has to be its own.
-///
-/// The container's namespace starts as a copy of it, and libcontainer, finding none, leaves
-/// cgroups to us. This process goes on by descriptors of their roots.
-pub(crate) fn hide() -> Result<()> {
-    if HIDDEN.get().is_some() {
-        return Ok(());
-    }
-    let mut found = hierarchies()?;
-    let mut mount_points = Vec::new();
-    for hierarchy in &mut found {
-        let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let root = open(&hierarchy.base, flags, Mode::empty())
-            .map_err(|error| cgroup_error("open", &hierarchy.base)(error.into()))?;
-        // Open until this process ends.
-        let kept = PathBuf::from(format!("/proc/self/fd/{}", root.into_raw_fd()));
-        mount_points.push(std::mem::replace(&mut hierarchy.base, kept));
-    }
-    let unmount = |path: &Path| match umount2(path, MntFlags::MNT_DETACH) {
-        Ok(()) | Err(nix::Error::EINVAL) => Ok(()),
-        Err(error) => Err(cgroup_error("hide", path)(error.into())),
-    };
-    unmount(Path::new(ROOT))?;
-    for path in mount_points.iter().filter(|path| path.as_path() != Path::new(ROOT)) {
-        // Gone with the directory that held all of them, as a rule.
-        if path.exists() {
-            unmount(path)?;
-        }
-    }
-    let covered = match mounted()?.iter().any(|left| !left.unified) {
-        // In a user namespace the host's can only be covered, and libcontainer reads in the table that they are there. Where it
-        // finds version 2, which cannot be written to, it leaves a user's processes where they are.
-        true => unshare(CloneFlags::CLONE_NEWCGROUP)
-            .and_then(|()| mount(Some("cgroup2"), ROOT, Some("cgroup2"), MsFlags::MS_RDONLY, None::<&str>)),
-        false => mount(Some("tmpfs"), ROOT, Some("tmpfs"), MsFlags::MS_RDONLY, Some("size=0k,nr_inodes=2")),
-    };
-    covered.map_err(|error| cgroup_error("hide", Path::new(ROOT))(io::Error::from(error)))?;
-    HIDDEN.set(found).map_err(|_| KernelError::NoCgroup)
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@
 //! (`name=systemd`, hybrid `unified`) are joined as well, since whoever watches them would
 //! otherwise count the container as part of its caller.
 //!
-//! The shim hides the host's hierarchies from the mount namespace it hands on; it keeps
-//! descriptors of their roots, and goes on with those.
+//! While libcontainer makes a container, the shim has the host's hierarchies covered (`cover`).
 
 mod block;
+mod cover;
 mod devices;
 mod discover;
 mod limits;
@@ -36,8 +36,9 @@ use super::config::{BlockLimitKind, CgroupLimits, CgroupPath, Device, Resources}
 use super::error::{KernelError, Result};
 use crate::error::DisplayChain;
 
+pub(crate) use cover::Cover;
 pub(crate) use devices::{Rule, default_rules, device_node};
-pub(crate) use discover::{Hierarchy, Layout, hide, hierarchies, unescape};
+pub(crate) use discover::{Hierarchy, Layout, hierarchies, unescape};
 pub use stats::{BlockTraffic, Stats, Usage};
 
 /// The cgroup of those who mind containers, beside the containers' own.
