@@ -47,6 +47,13 @@ pub(crate) fn own_id() -> ProcessId {
     ProcessId { pid, start_time: ProcessStat::of(pid).map_or(0, |stat| stat.start_ticks) }
 }
 
+/// A descriptor of this process, from Linux 5.3 on. As long as there is one, others get theirs in half the time: the kernel
+/// keeps the file that they all are of.
+pub(crate) fn own_descriptor() -> Option<std::os::fd::OwnedFd> {
+    use rustix::process::{PidfdFlags, getpid, pidfd_open};
+    pidfd_open(getpid(), PidfdFlags::empty()).ok()
+}
+
 /// The time to write into files.
 #[expect(clippy::disallowed_methods, reason = "a container lives by the machine's own clock: this is the one place")]
 pub(crate) fn now() -> Timestamp {

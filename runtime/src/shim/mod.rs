@@ -201,6 +201,8 @@ fn run(given: Given) -> Result<()> {
         }
     }
     drop(starter);
+    // Every list asks whether it lives.
+    let _asked_often = process::own_descriptor();
     shim.mind();
     shim.tear_down();
     shim.say_farewell();
