@@ -121,11 +121,8 @@ pub async fn pull(
     let demands = options.policy.demands(reference).map_err(PullError::Policy)?;
     let repository = options.repository(reference).await?;
     let sources = Sources::new(Neighbours::of(options), repository);
-    let work = {
-        let store = store.clone();
-        aside(move || store.sweep_dead_work().and_then(|()| store.start_work())).await?
-    };
-    let work = Arc::new(work);
+    let on_disk = store.clone();
+    aside(move || on_disk.sweep_dead_work()).await?;
     let mut outline = outline(store, &sources, reference, options).await?;
     sources.repository.take_notes().iter().for_each(|note| progress.message(note));
     if let Some(demands) = &demands {
@@ -133,12 +130,18 @@ pub async fn pull(
     }
     let digest = outline.manifests.first().map_or(outline.image.config.digest, |(digest, _)| *digest);
     let id = ImageId(outline.image.config.digest);
-    let (held, record) = (outline.holds(), outline.record());
-    {
-        let (store, work) = (store.clone(), Arc::clone(&work));
-        aside(move || store.hold(&work, &held)).await?;
+    let (names, on_disk) = (names(reference, digest), store.clone());
+    if outline.is_kept_in(store) && is_complete(store, &names, &id, &outline)? {
+        // Nothing is written, so nothing has to be held.
+        outline.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
+        if !sources.are_near() {
+            aside(move || on_disk.settle_image(&id)).await?;
+        }
+        return Ok(Pulled { id, digest, up_to_date: true });
     }
-    let names = names(reference, digest);
+    let (held, record) = (outline.holds(), outline.record());
+    let work = aside(move || on_disk.start_work().and_then(|work| on_disk.hold(&work, &held).map(|()| work))).await?;
+    let work = Arc::new(work);
     let was_complete = is_complete(store, &names, &id, &outline)?;
     keep_documents(store, &work, &mut outline).await?;
     layers(store, &work, &sources, &outline, options, progress).await?;
@@ -359,12 +362,8 @@ async fn layers(
     progress: &dyn Progress,
 ) -> Result<(), PullError> {
     let slots = Semaphore::new(options.parallel_layers.max(1));
-    let mut seen = BTreeSet::new();
     let mut tasks = FuturesUnordered::new();
-    for (number, (blob, diff_id)) in outline.image.layers.iter().zip(&outline.document.diff_ids).enumerate() {
-        if !seen.insert(*diff_id) {
-            continue;
-        }
+    for (number, blob, diff_id) in outline.layers() {
         if store.has_layer(diff_id)? {
             progress.layer(&blob.digest, LayerEvent::AlreadyExists);
             continue;
@@ -398,6 +397,20 @@ async fn settle(work: &Arc<Work>) {
 }
 
 impl Outline {
+    /// Each layer once: its position, its blob and its diff id.
+    fn layers(&self) -> impl Iterator<Item = (usize, &Descriptor, &Digest)> {
+        let mut seen = BTreeSet::new();
+        let all = self.image.layers.iter().zip(&self.document.diff_ids).enumerate();
+        all.filter(move |(_, (_, diff_id))| seen.insert(**diff_id)).map(|(number, (blob, id))| (number, blob, id))
+    }
+
+    /// Whether the store has its manifests and its configuration.
+    fn is_kept_in(&self, store: &ImageStore) -> bool {
+        let manifests = self.manifests.iter().map(|(digest, bytes)| (digest, bytes));
+        let mut documents = manifests.chain([(&self.image.config.digest, &self.config)]);
+        documents.all(|(digest, bytes)| store.has_blob(digest, bytes.len() as u64))
+    }
+
     fn blobs(&self) -> BTreeSet<Digest> {
         let manifests = self.manifests.iter().map(|(digest, _)| *digest);
         let layers = self.image.layers.iter().map(|layer| layer.digest);

@@ -6,12 +6,14 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use skep_common::tls::AnyServer;
 
 use super::settings::RegistrySettings;
@@ -33,7 +35,7 @@ pub fn tls_client(
     identity: Option<(&Path, &Path)>,
     verify: bool,
 ) -> Result<ClientConfig, String> {
-    configure(verify.then(|| roots(None, authorities)).transpose()?, identity)
+    configure(verifier(None, authorities, verify)?, identity)
 }
 
 /// How to speak TLS to one host, and to those that it names.
@@ -50,21 +52,83 @@ pub(super) fn for_host(host: &str, settings: &RegistrySettings, verify: bool) ->
     let authorities: Vec<PathBuf> = own.iter().flat_map(|directory| files_ending(directory, "crt")).collect();
     let certificate = own.iter().flat_map(|directory| files_ending(directory, "cert")).next();
     let key = certificate.as_ref().map(|path| path.with_extension("key"));
-    let roots = verify.then(|| roots(settings.certificate_bundle.as_deref(), &authorities)).transpose()?;
-    let others = certificate.is_some().then(|| configure(roots.clone(), None)).transpose()?;
-    Ok(HostTls { own: configure(roots, certificate.as_deref().zip(key.as_deref()))?, others })
+    let verifier = verifier(settings.certificate_bundle.as_deref(), &authorities, verify)?;
+    let others = certificate.is_some().then(|| configure(Arc::clone(&verifier), None)).transpose()?;
+    Ok(HostTls { own: configure(verifier, certificate.as_deref().zip(key.as_deref()))?, others })
 }
 
-/// Without `roots`, whoever answers is believed.
-fn configure(roots: Option<RootCertStore>, identity: Option<(&Path, &Path)>) -> Result<ClientConfig, String> {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+/// Unless it is to `verify`, whoever answers is believed. Files that somebody has named are read at once: he hears what is wrong
+/// with them.
+fn verifier(
+    bundle: Option<&Path>,
+    authorities: &[PathBuf],
+    verify: bool,
+) -> Result<Arc<dyn ServerCertVerifier>, String> {
+    let signatures = AnyServer::new(Arc::new(ring::default_provider()));
+    Ok(match verify {
+        false => Arc::new(signatures),
+        true if bundle.is_none() && authorities.is_empty() => Arc::new(System { signatures, read: OnceLock::new() }),
+        true => trusting(roots(bundle, authorities)?)?,
+    })
+}
+
+fn trusting(roots: RootCertStore) -> Result<Arc<WebPkiServerVerifier>, String> {
+    let builder = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
+    builder.build().map_err(|error| error.to_string())
+}
+
+/// Believes the system's authorities, which are read when the first server shows a certificate: there are more than a hundred,
+/// and most of a registry's places are never spoken to, or not over TLS.
+#[derive(Debug)]
+struct System {
+    /// Checks that the server has the key of its certificate, whoever has made that.
+    signatures: AnyServer,
+    read: OnceLock<Result<Arc<WebPkiServerVerifier>, String>>,
+}
+
+impl ServerCertVerifier for System {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let read = self.read.get_or_init(|| trusting(roots(None, &[])?));
+        let verifier = read.as_ref().map_err(|reason| rustls::Error::General(reason.clone()))?;
+        verifier.verify_server_cert(own, intermediates, name, ocsp_response, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.signatures.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.signatures.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.signatures.supported_verify_schemes()
+    }
+}
+
+fn configure(verifier: Arc<dyn ServerCertVerifier>, identity: Option<(&Path, &Path)>) -> Result<ClientConfig, String> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
-    let builder = match roots {
-        Some(roots) => builder.with_root_certificates(roots),
-        None => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer::new(provider))),
-    };
+        .map_err(|error| error.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = identity else { return Ok(builder.with_no_client_auth()) };
     let private = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
     builder.with_client_auth_cert(certificates(certificate)?, private).map_err(|error| error.to_string())
