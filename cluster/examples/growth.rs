@@ -28,12 +28,24 @@ fn main() -> ExitCode {
         }
     };
     println!(
-        "{:15}  {:^20}  {:^28}  {:^20}  {:^20}",
+        "{:15}  {:^20}  {:^28}  {:^20}  {:^29}",
         "", "ALL TASKS PLACED", "A SERVICE OF 10 TASKS", "A NODE IS LOST", "ANOTHER LEADER"
     );
     println!(
-        "{:>5} {:>9}  {:>8} {:>11}  {:>8} {:>10} {:>8}  {:>8} {:>11}  {:>8} {:>11}  {:>8}",
-        "NODES", "TASKS", "TIME", "SENT", "TIME", "SENT", "TO NODES", "TIME", "SENT", "TIME", "SENT", "MEMORY"
+        "{:>5} {:>9}  {:>8} {:>11}  {:>8} {:>10} {:>8}  {:>8} {:>11}  {:>8} {:>8} {:>11}  {:>8}",
+        "NODES",
+        "TASKS",
+        "TIME",
+        "SENT",
+        "TIME",
+        "SENT",
+        "TO NODES",
+        "TIME",
+        "SENT",
+        "WRITES",
+        "ALL TOLD",
+        "SENT",
+        "MEMORY"
     );
     for nodes in sizes {
         if let Err(reason) = row(nodes) {
@@ -79,9 +91,14 @@ fn row(nodes: usize) -> Result<(), String> {
     })?;
     expect("tasks wait", swarm.world.waiting(), 0)?;
     let moved = swarm.traffic();
-    // Until it has told every node what it has to do, and has nothing left to decide.
-    let led = time(|| {
+    // At the worst, a client comes behind what all nodes report and behind the first decision of every brain.
+    let written = time(|| {
         swarm.change_leader();
+        swarm.lead();
+        swarm.add_service("after", 0).map_err(refused)
+    })?;
+    // Until it has told every node what it has to do, and has nothing left to decide.
+    let told = time(|| {
         swarm.settle();
         Ok::<_, String>(())
     })?;
@@ -91,7 +108,7 @@ fn row(nodes: usize) -> Result<(), String> {
     let kib = |sent: &Traffic| format!("{:.1} KiB", sent.bytes as f64 / 1024.0);
     let mib = |sent: &Traffic| format!("{:.1} MiB", sent.bytes as f64 / 1048576.0);
     println!(
-        "{nodes:5} {tasks:9}  {:>8} {:>11}  {:>8} {:>10} {:>8}  {:>8} {:>11}  {:>8} {:>11}  {:>8}",
+        "{nodes:5} {tasks:9}  {:>8} {:>11}  {:>8} {:>10} {:>8}  {:>8} {:>11}  {:>8} {:>8} {:>11}  {:>8}",
         format!("{:.2} s", placed.as_secs_f64()),
         mib(&all),
         ms(small[SMALL_SERVICES / 2]),
@@ -99,7 +116,8 @@ fn row(nodes: usize) -> Result<(), String> {
         few.nodes.len(),
         ms(lost),
         kib(&moved),
-        format!("{:.2} s", led.as_secs_f64()),
+        format!("{:.2} s", written.as_secs_f64()),
+        format!("{:.2} s", (written + told).as_secs_f64()),
         mib(&all_again),
         format!("{} MiB", peak_memory() >> 20),
     );

@@ -24,6 +24,9 @@ use crate::surroundings::{Clock, Surroundings};
 /// A clock that gains so much between two decisions was set.
 const CLOCK_SET: Duration = Duration::from_secs(1);
 
+/// While commits settle, it is looked so often in the quiet time whether there was another: thousands a second wake nobody.
+const LOOKS: u32 = 5;
+
 /// Source of ids for new objects; random in production, counted under test.
 pub(crate) type IdSource<'a> = &'a mut dyn FnMut() -> String;
 
@@ -199,10 +202,15 @@ async fn settle(
     let latest = clock.instant() + pace.debounce_max;
     loop {
         let quiet = pace.debounce.min(latest.saturating_duration_since(clock.instant()));
+        let next = async {
+            clock.sleep(pace.debounce / LOOKS).await;
+            watch.changed().await
+        };
         tokio::select! {
+            biased;
             () = cancel.cancelled() => return false,
             () = clock.sleep(quiet) => return true,
-            changed = watch.changed() => if changed.is_err() { return false },
+            changed = next => if changed.is_err() { return false },
         }
     }
 }

@@ -29,8 +29,8 @@ impl Endpoints {
         spaces: &mut Spaces,
         decision: &mut Decision,
     ) {
-        let mut ports = Ports::new(view, present(view));
         let mut services = self.concerned(view, news, ingress);
+        let mut ports = Ports::new(view, holders(view, &services));
         services.sort_by(|a, b| (a.meta.created_at_ns, &a.id).cmp(&(b.meta.created_at_ns, &b.id)));
         self.ingress = ingress.cloned();
         self.open.clear();
@@ -81,6 +81,12 @@ fn present(view: &View) -> impl Iterator<Item = &Service> {
     view.services().values().map(AsRef::as_ref).filter(|service| !service.pending_delete)
 }
 
+/// Who may have a port that one of these services asks for.
+fn holders<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
+    let asks = asking.iter().any(|service| service.ingress_ports().next().is_some());
+    asks.then(|| present(view)).into_iter().flatten()
+}
+
 /// What one service would get now; `None` while a network of it has no subnet yet.
 ///
 /// # Errors
@@ -94,7 +100,7 @@ pub(crate) fn of_service(view: &View, service: &Service) -> Result<Option<Endpoi
     }
     let ingress = networks::ingress(&networks);
     let mut spaces = Spaces::new(view, networks);
-    let others = present(view).filter(|other| other.id != service.id);
+    let others = holders(view, &[service]).filter(|other| other.id != service.id);
     let mut ports = Ports::new(view, others.chain([service]));
     endpoint(service, ingress.as_ref(), &mut spaces, &mut ports).map(Some)
 }

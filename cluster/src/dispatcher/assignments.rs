@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use itertools::{EitherOrBoth, Itertools};
+
 use super::tables::{Table, Tables};
 use crate::model::{Assignment, AssignmentKey, Assignments, Batch, Change, NetworkId};
 
@@ -54,11 +56,17 @@ impl Sent {
 
     fn take_own(&mut self, mut own: Assignments) -> Vec<Change> {
         self.put_off(&mut own);
-        let gone = self.own.keys().filter(|key| !own.contains_key(key));
-        let mut changes: Vec<Change> = gone.cloned().map(Change::Remove).collect();
-        let is_news =
-            |(key, assignment): &(&_, &_)| self.own.get(key).is_none_or(|sent| !sent.tells_the_same(assignment));
-        changes.extend(own.iter().filter(is_news).map(|(_, assignment)| Change::Put(assignment.clone())));
+        let (mut changes, mut news) = (Vec::new(), Vec::new());
+        for pair in self.own.iter().merge_join_by(&own, |(sent, _), (key, _)| sent.cmp(key)) {
+            match pair {
+                EitherOrBoth::Left((key, _)) => changes.push(Change::Remove(key.clone())),
+                EitherOrBoth::Both((_, sent), (_, assignment)) if sent.tells_the_same(assignment) => {}
+                EitherOrBoth::Both(_, (_, assignment)) | EitherOrBoth::Right((_, assignment)) => {
+                    news.push(Change::Put(assignment.clone()));
+                }
+            }
+        }
+        changes.append(&mut news);
         self.own = own;
         changes
     }

@@ -39,6 +39,8 @@ pub(crate) struct Table {
     version: u64,
     entries: RedBlackTreeMapSync<Key, Assignment>,
     recent: Recent<Key>,
+    /// The version before, and what has changed since: most who carry the network know just that one.
+    step: Option<(u64, Arc<[Change]>)>,
 }
 
 impl Table {
@@ -49,7 +51,7 @@ impl Table {
 
     /// An empty one. Who knew it before `version` knows another one.
     fn new(version: u64) -> Self {
-        Self { version, entries: RedBlackTreeMapSync::new_sync(), recent: Recent::after(version) }
+        Self { version, entries: RedBlackTreeMapSync::new_sync(), recent: Recent::after(version), step: None }
     }
 
     /// Sets what the key names, or removes it; whether that differs from before.
@@ -70,6 +72,9 @@ impl Table {
         let Some(known) = known else { return self.entries.values().cloned().map(Change::Put).collect() };
         if known.version == self.version {
             return Vec::new();
+        }
+        if let Some((_, changes)) = self.step.as_ref().filter(|(before, _)| *before == known.version) {
+            return changes.to_vec();
         }
         let keys: BTreeSet<&Key> = match self.recent.since(known.version) {
             Some(keys) => keys.collect(),
@@ -173,11 +178,9 @@ impl Tables {
     /// What only this node is told: its tasks, with what they find as files, and the networks on which it has an address.
     pub(crate) fn own(&self, node_id: &str) -> Assignments {
         let view = &self.view;
-        let mut all = Assignments::new();
-        for task in view.tasks_of_node(node_id).filter(|task| task.state() >= TaskState::Assigned) {
-            all.insert(Key::Task(task.id.clone()), Assignment::Task(task.clone()));
-            all.extend(blobs(view, task).map(|blob| (blob.key(), blob)));
-        }
+        let tasks = || view.tasks_of_node(node_id).filter(|task| task.state() >= TaskState::Assigned);
+        let own = tasks().map(|task| Assignment::Task(task.clone())).chain(tasks().flat_map(|task| blobs(view, task)));
+        let mut all: Assignments = own.map(|assignment| (assignment.key(), assignment)).collect();
         for attachment in view.nodes().get(node_id).into_iter().flat_map(|node| &node.attachments) {
             if let Some(network) = view.networks().get(&attachment.network_id) {
                 let assigned = assigned_network(network, bare(&attachment.address));
@@ -212,8 +215,10 @@ impl Tables {
                 self.by_network.remove_mut(network);
                 continue;
             }
-            table.version = version;
+            let before = std::mem::replace(&mut table.version, version);
             if !is_new {
+                let change = |key: &Key| new.get(key).cloned().map_or_else(|| Change::Remove(key.clone()), Change::Put);
+                table.step = Some((before, set.iter().map(change).collect()));
                 let most = table.entries.size().max(RECENT_MIN);
                 table.recent.note(version, set, most);
             }

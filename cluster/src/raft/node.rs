@@ -40,6 +40,9 @@ const SNAPSHOT_PART_BYTES: u64 = 1 << 20;
 /// The largest transaction; the callers split theirs well below it.
 const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
+/// openraft reports several times for each entry. Whoever has just read a report reads the next no sooner than this.
+const REPORTS_APART: Duration = Duration::from_millis(5);
+
 /// What a member needs to run.
 #[derive(Debug, Clone)]
 pub(crate) struct RaftSettings {
@@ -147,8 +150,13 @@ impl RaftNode {
         #[expect(clippy::disallowed_methods, reason = "kept among the helpers, which a shutdown aborts")]
         let observer = tokio::spawn(observe(raft.metrics(), sender, settings.timing, clock.clone()));
         #[expect(clippy::disallowed_methods, reason = "kept among the helpers, which a shutdown aborts")]
-        let snapshots =
-            tokio::spawn(take_snapshots(raft.clone(), log.clone(), views.clone(), settings.snapshot_interval));
+        let snapshots = tokio::spawn(take_snapshots(
+            raft.clone(),
+            log.clone(),
+            views.clone(),
+            settings.snapshot_interval,
+            clock.clone(),
+        ));
         let handing_over = watch::Sender::new(false);
         let elections = Elections {
             raft: raft.clone(),
@@ -487,6 +495,7 @@ async fn observe(
             *current = next;
             changed
         });
+        clock.sleep(REPORTS_APART).await;
         // Cancel safe: both arms only wait.
         tokio::select! {
             changed = metrics.changed() => match changed {
@@ -501,7 +510,13 @@ async fn observe(
 /// Has a snapshot written whenever so many entries as the swarm has set were applied since the last: openraft's
 /// own policy is fixed at the start.
 /// A log of large entries has one earlier, and keeps fewer behind it.
-async fn take_snapshots(raft: Raft<TypeConfig>, log: Log, views: watch::Receiver<Arc<View>>, unset: u64) {
+async fn take_snapshots(
+    raft: Raft<TypeConfig>,
+    log: Log,
+    views: watch::Receiver<Arc<View>>,
+    unset: u64,
+    clock: Arc<dyn Clock>,
+) {
     let mut metrics = raft.metrics();
     let (mut cut, mut asked) = (0, None);
     while metrics.changed().await.is_ok() {
@@ -526,6 +541,7 @@ async fn take_snapshots(raft: Raft<TypeConfig>, log: Log, views: watch::Receiver
                 tracing::warn!(%error, "the log keeps entries that are in the snapshot");
             }
         }
+        clock.sleep(REPORTS_APART).await;
     }
 }
 

@@ -93,7 +93,7 @@ impl Large {
     }
 
     /// Every brain decides once.
-    fn lead(&mut self) {
+    pub fn lead(&mut self) {
         let world = &mut self.world;
         let mut brains = std::mem::take(&mut world.brains);
         for brain in brains.all() {
