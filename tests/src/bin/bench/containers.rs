@@ -165,8 +165,11 @@ fn crowds(contenders: &[Contender], table: &mut Table, rounds: usize) -> Result<
             table.add(MANY_STARTED, contender.name, started);
             sleep(REST);
             for _ in 0..SHORT {
-                table.add(VERSION, contender.name, timed(&mut contender.direct(&["--version"]))?);
-                table.add(LIST, contender.name, timed(&mut contender.direct(&["ps"]))?);
+                for (measure, word) in [(VERSION, "--version"), (LIST, "ps")] {
+                    // From another network it would find the containers' rules gone, and look into that.
+                    let mut command = contender.direct(&[word]);
+                    table.add(measure, contender.name, contender.namespace.inside(move || timed(&mut command))?);
+                }
             }
             if let Some(helper) = contender.helper {
                 let bytes = memory_per_container(&contender.belongs, helper, MANY)?;

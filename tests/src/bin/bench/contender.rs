@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 use skep_tests::lab::memory_at;
+use skep_tests::namespace::Namespace;
 use skep_tests::program::{run, tool};
 use skep_tests::wait::try_until;
 use skep_tests::{Lab, Node};
@@ -30,6 +31,8 @@ pub(crate) struct Contender {
     pub name: &'static str,
     /// The address of its node.
     pub address: String,
+    /// And its network.
+    pub namespace: Namespace,
     /// Whether it pulls images.
     pub pulls: bool,
     /// Whether it connects containers to a bridge.
@@ -68,6 +71,7 @@ fn of_skep(name: &'static str, node: Node) -> Contender {
     Contender {
         name,
         address: node.address.to_string(),
+        namespace: node.namespace.clone(),
         pulls: true,
         networks: true,
         swarms: true,
@@ -118,6 +122,7 @@ pub(crate) fn docker(lab: &Lab) -> Result<Contender> {
     Ok(Contender {
         name: "docker",
         address: node.address.to_string(),
+        namespace: node.namespace.clone(),
         pulls: true,
         networks: true,
         swarms: true,
@@ -185,7 +190,7 @@ pub(crate) fn podman(lab: &Lab) -> Result<Contender> {
     let directory = lab.directory().join("podman");
     fs::create_dir_all(&directory)?;
     let belongs = directory.display().to_string();
-    let address = node.address.to_string();
+    let (address, namespace) = (node.address.to_string(), node.namespace.clone());
     let view = view(lab)?;
     memory_within(&node, &view, &directory.join("run"))?;
     memory_within(&node, &view, &directory.join("tmp"))?;
@@ -199,6 +204,7 @@ pub(crate) fn podman(lab: &Lab) -> Result<Contender> {
     Ok(Contender {
         name: "podman",
         address,
+        namespace,
         pulls: true,
         networks: bridged.code == 0,
         swarms: false,
@@ -232,6 +238,7 @@ pub(crate) fn bundle(lab: &Lab, program: &'static str) -> Result<Contender> {
     let contender = Contender {
         name: program,
         address: node.address.to_string(),
+        namespace: node.namespace.clone(),
         pulls: false,
         networks: false,
         swarms: false,

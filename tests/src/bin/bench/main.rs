@@ -15,6 +15,7 @@ mod failures;
 mod files;
 mod images;
 mod measure;
+mod metrics;
 mod peers;
 mod services;
 mod stacks;
@@ -67,7 +68,7 @@ fn main() -> Result<()> {
 fn changes(_: usize) -> Result<()> {
     let program = skep::binary()?.with_file_name("examples").join("changes");
     let told = run(&mut Command::new(program))?.success()?;
-    println!("\na backend more, with so many services on a node; at most 50 ms are promised, however many:\n{told}");
+    println!("\na change, with so many services on a node; at most 50 ms are promised, however many:\n{told}");
     Ok(())
 }
 

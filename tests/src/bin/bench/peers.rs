@@ -11,6 +11,10 @@ use crate::measure::{median, ms, timed};
 
 const MIB: usize = 280;
 const LAYERS: usize = 4;
+/// One on each node.
+const SERVICES: [&str; 2] = ["first", "second"];
+/// How fast the registry's link is, in megabits a second: as fast as this machine, a data centre's, an office's.
+const LINKS: [Option<u32>; 3] = [None, Some(1000), Some(250)];
 /// Longer than anybody takes.
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -20,18 +24,35 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     swarm::form(&lab, 1);
     lab.push(&files::image("shared", MIB, LAYERS)?)?;
     let manager = contender::skep(&lab);
-    let services = ["first", "second"];
-    for (service, node) in services.into_iter().zip(&lab.nodes) {
+    for (service, node) in SERVICES.into_iter().zip(&lab.nodes) {
         let place = format!("node.hostname=={}", node.name);
         let words = ["service", "create", "-d", "-q", "--stop-grace-period", "0s", "--replicas", "0"];
         timed(&mut manager.command(&[&words[..], &["--name", service, "--constraint", &place, "shared"]].concat()))?;
     }
+    println!(
+        "\na task with an image of {MIB} MiB that another node has, beside one from the registry; at most 0.8 is promised"
+    );
+    for link in LINKS {
+        // What the switch itself sends, and not what it passes on between nodes.
+        if let Some(rate) = link {
+            let words = ["tc", "qdisc", "replace", "dev", "br0", "root", "tbf", "burst", "1mb", "latency", "50ms"];
+            lab.switch.tool(&[&words[..], &["rate", &format!("{rate}mbit")]].concat())?;
+        }
+        let [registry, peer] = times(&lab, &manager, rounds)?;
+        let place = link.map_or_else(|| "on the same machine".to_owned(), |rate| format!("behind {rate} Mbit/s"));
+        println!("{peer:.0} ms, {:.2} of the {registry:.0} ms with a registry {place}", peer / registry);
+    }
+    Ok(())
+}
+
+/// How long it takes from the registry, and from the other node, in milliseconds.
+fn times(lab: &Lab, manager: &Contender, rounds: usize) -> Result<[f64; 2]> {
     let mut times = [Vec::new(), Vec::new()];
     for round in 0..rounds {
-        for (number, service) in services.into_iter().enumerate() {
-            let took = start(&manager, service).with_context(|| format!("{service} in round {round}"))?;
+        for (number, service) in SERVICES.into_iter().enumerate() {
+            let took = start(manager, service).with_context(|| format!("{service} in round {round}"))?;
             times[number].push(ms(took));
-            wait_known(&lab, number + 1);
+            wait_known(lab, number + 1);
         }
         timed(&mut manager.command(&["service", "scale", "-d", "first=0", "second=0"]))?;
         for node in &lab.nodes {
@@ -41,15 +62,9 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
             });
             node.skep(&["image", "prune", "-af"]).ok();
         }
-        wait_known(&lab, 0);
+        wait_known(lab, 0);
     }
-    let [registry, peer] = times.map(|times| median(&times));
-    println!(
-        "\na task with an image of {MIB} MiB: {peer:.0} ms where another node has that, {:.2} of the {registry:.0} ms with the \
-         registry; at most 0.8 is promised",
-        peer / registry
-    );
-    Ok(())
+    Ok(times.map(|times| median(&times)))
 }
 
 fn start(manager: &Contender, service: &str) -> Result<Duration> {

@@ -12,13 +12,13 @@ use skep_tests::program::{self, Followed};
 use skep_tests::{Lab, Node, swarm, wait_until};
 
 use crate::measure::{median, ms, timed};
+use crate::metrics::{self, scrape};
 
 const SERVICES: usize = 200;
 /// Of each service.
 const TASKS: usize = 5;
 /// So many services have tasks that run. Those of the others wait for a node: a thousand containers would be measured, too.
 const RUNNING: usize = 10;
-const METRICS: u16 = 9323;
 /// So often metrics are asked for in each round.
 const SCRAPES: usize = 10;
 /// How long the programs are watched that show the swarm.
@@ -32,8 +32,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 pub(crate) fn measure(rounds: usize) -> Result<()> {
     let lab = Lab::new(1)?;
     let node = lab.node(1);
-    let _agent = node.spawn(&["agent", "--metrics", &node.at(METRICS).to_string()])?;
-    wait_until(LIMIT, "the agent", || scrape(node).map(drop).map_err(|error| error.to_string()));
+    let _agent = metrics::agent(node)?;
     swarm::init(node);
     let file = lab.directory().join("compose.yaml");
     write(&file)?;
@@ -81,19 +80,9 @@ fn write(file: &Path) -> Result<()> {
     Ok(fs::write(file, text)?)
 }
 
-/// Asks for the agent's metrics.
-fn scrape(node: &Node) -> Result<String> {
-    let answer = node.get(node.at(METRICS), "/metrics")?;
-    ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());
-    Ok(answer.text())
-}
-
 /// The sum of what is told by a name, and something behind it, for each value of its labels.
 fn told(node: &Node, name: &str) -> Result<u64> {
-    let page = scrape(node)?;
-    let lines = page.lines().filter(|line| line.starts_with(name));
-    let numbers = lines.map(|line| line.rsplit(' ').next().unwrap_or_default().parse::<u64>());
-    numbers.sum::<Result<u64, _>>().with_context(|| format!("{name} is no number"))
+    metrics::sum(&scrape(node)?, name)
 }
 
 /// How many changes the managers have written.

@@ -1,7 +1,7 @@
 //! What of its speed a server keeps behind published ports, the routing mesh and an overlay: requests a second beside the
 //! same server in its node's own namespace, octets beside a tunnel that is made by hand, and how long names take.
 
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
@@ -13,6 +13,7 @@ use skep_tests::program::run;
 use skep_tests::{Lab, Node, dns, swarm, wait_until};
 
 use crate::measure::median;
+use crate::metrics;
 use crate::services::make_services;
 
 /// How long each load lasts, in seconds.
@@ -81,9 +82,12 @@ impl Way {
 
 /// Prints medians of `rounds`, each way's load in turn.
 pub(crate) fn measure(rounds: usize) -> Result<()> {
-    let lab = Lab::new(2)?;
-    let (near, far) = (lab.node(1), lab.node(2));
-    swarm::form(&lab, 1);
+    let lab = Lab::new(3)?;
+    let (near, far, plain) = (lab.node(1), lab.node(2), lab.node(3));
+    let _agent = metrics::agent(far)?;
+    swarm::init(near);
+    swarm::join(near, far, "worker").ok();
+    by_hand(plain, near.address)?;
     near.skep(&["run", "-d", "--name", "own", "--network", "host", "nginx"]).ok();
     near.skep(&["run", "-d", "--name", "published", "-p", "8081:80", "nginx"]).ok();
     near.skep(&["network", "create", "-d", "overlay", "--attachable", "app"]).ok();
@@ -97,6 +101,8 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         Way::new("mesh, task on the entered node", outside, at(near, 8080), [Some(0.75), Some(0.6)]),
         Way::new("mesh, no task there", outside, at(far, 8080), [Some(0.6), None]),
         Way::new("run -p", outside, at(near, 8081), [Some(0.9), None]),
+        Way::new("by hand: a veth and one rule", outside, at(plain, 8081), [None, None]),
+        Way::new("by hand: passed on to another node", outside, at(plain, 8080), [None, None]),
         Way::new("own namespace, from 127.0.0.1", inside, (Ipv4Addr::LOCALHOST, 80), [None, None]),
         Way::new("run -p, from 127.0.0.1", inside, (Ipv4Addr::LOCALHOST, 8081), [Some(0.9), None]),
     ];
@@ -120,14 +126,46 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     among_many(&lab, &ways[1], rounds)
 }
 
+/// The least that it takes, on a node without any rule of ours: port 8081 leads to a server in a namespace of its own, with no
+/// bridge and no filter, and 8080 to the one of another node, with no tunnel and no namespace.
+fn by_hand(node: &Node, other: Ipv4Addr) -> Result<()> {
+    node.skep(&["run", "-d", "--name", "plain", "--network", "none", "nginx"]).ok();
+    let inside = namespace_of(node, "plain");
+    let tool = |at: &Namespace, line: &str| at.tool(&line.split(' ').collect::<Vec<_>>()).map(drop);
+    tool(&node.namespace, &format!("ip link add hand type veth peer name eth0 netns {}", inside.net.display()))?;
+    for (at, link, address) in [(&node.namespace, "hand", "10.251.0.1/24"), (&inside, "eth0", "10.251.0.2/24")] {
+        tool(at, &format!("ip address add {address} dev {link}"))?;
+        tool(at, &format!("ip link set {link} up"))?;
+    }
+    tool(&inside, "ip route add default via 10.251.0.1")?;
+    node.namespace.inside(|| Ok(std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?))?;
+    let rules = format!(
+        "table ip hand {{\n\
+         chain in {{ type nat hook prerouting priority -100\n\
+         tcp dport 8081 dnat to 10.251.0.2:80\n tcp dport 8080 dnat to {other}:80\n }}\n\
+         chain out {{ type nat hook postrouting priority 100\n ip daddr {other} masquerade\n }}\n}}"
+    );
+    node.namespace.tool(&["nft", &rules])?;
+    // All clients appear as this node there, whose ports would soon be used up.
+    let ended = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_time_wait";
+    node.namespace.inside(move || Ok(std::fs::write(ended, "1")?))
+}
+
+/// Where a container's network is.
+fn namespace_of(node: &Node, container: &str) -> Namespace {
+    let id = node.skep(&["inspect", "--format", "{{.Id}}", container]).ok();
+    let net = node.run_root.join("netns").join(id.get(..12).unwrap_or_default());
+    Namespace { net, uts: node.namespace.uts.clone() }
+}
+
 fn print(ways: &[Way]) {
     println!(
         "\nrequests a second of nginx ({CLIENTS} clients); in brackets: as parts of those in its node's own namespace"
     );
     println!("{:36}{:>24}{:>24}", "", "new connections", "lasting connections");
-    for (index, way) in ways.iter().enumerate() {
+    for way in ways {
         // Who asks from 127.0.0.1 is compared with who does the same.
-        let beside = &ways[if index < 4 { 0 } else { 4 }];
+        let beside = ways.iter().find(|first| first.to.ip().is_loopback() == way.to.ip().is_loopback()).unwrap_or(way);
         print!("{:36}", way.name);
         for (kind, promised) in way.promised.iter().enumerate() {
             let (rate, other) = (median(&way.loads[kind]), median(&beside.loads[kind]));
@@ -159,6 +197,7 @@ fn among_many(lab: &Lab, way: &Way, rounds: usize) -> Result<()> {
         Ok(median(&rates))
     };
     let alone = rate()?;
+    backends(lab, 1)?;
     make_services(&lab.nodes[..1], SERVICES - 1, |number| {
         format!("--name many{number} -p {}:80 --stop-grace-period 0s busybox sleep 100000", 10_000 + number)
     })?;
@@ -169,6 +208,29 @@ fn among_many(lab: &Lab, way: &Way, rounds: usize) -> Result<()> {
     });
     let among = rate()?;
     println!("{}: {among:.0} new ones a second among {SERVICES} services ({:.2}, ≥0.95)", way.name, among / alone);
+    backends(lab, SERVICES)
+}
+
+/// How long the agent of the node without them takes for each change, while a service among so many gets tasks and loses them.
+fn backends(lab: &Lab, services: usize) -> Result<()> {
+    let spent = || -> Result<[f64; 2]> {
+        let page = metrics::scrape(lab.node(2))?;
+        Ok([
+            metrics::sum(&page, "skep_network_apply_seconds_sum")?,
+            metrics::sum(&page, "skep_network_apply_seconds_count")?,
+        ])
+    };
+    let mut times = Vec::new();
+    for replicas in [2, 3, 4, 5, 6, 5, 4, 3, 2, 1] {
+        let [before, counted] = spent()?;
+        lab.node(1).skep(&["service", "scale", "-d", &format!("web={replicas}")]).ok();
+        thread::sleep(Duration::from_secs(1));
+        let [after, count] = spent()?;
+        times.push((after - before) * 1000.0 / (count - counted).max(1.0));
+    }
+    let (more, less) = times.split_at(times.len() / 2);
+    let (more, less) = (median(more), median(less));
+    println!("another node's agent, among {services}: a backend more {more:.1} ms, one less {less:.1} ms (≤50)");
     Ok(())
 }
 
@@ -185,19 +247,16 @@ fn tunnels(lab: &Lab, rounds: usize) -> Result<()> {
     }
     let container = |node: &Node| -> Result<(Namespace, Ipv4Addr)> {
         node.skep(&["run", "-d", "--name", "end", "--network", "app", "busybox", "sleep", "100000"]).ok();
-        let format = "{{.Id}} {{.NetworkSettings.Networks.app.IPAddress}}";
-        let said = node.skep(&["inspect", "--format", format, "end"]).ok();
-        let (id, address) = said.split_once(' ').context("no address")?;
-        let net = node.run_root.join("netns").join(id.get(..12).unwrap_or_default());
-        Ok((Namespace { net, uts: node.namespace.uts.clone() }, address.parse()?))
+        let address = node.skep(&["inspect", "--format", "{{.NetworkSettings.Networks.app.IPAddress}}", "end"]).ok();
+        Ok((namespace_of(node, "end"), address.parse()?))
     };
     let (server, address) = container(near)?;
     let (client, _) = container(far)?;
-    let by_hand = (near.namespace.clone(), far.namespace.clone(), Ipv4Addr::new(10, 250, 0, 1));
+    let plain = (near.namespace.clone(), far.namespace.clone(), Ipv4Addr::new(10, 250, 0, 1));
     let mut found: [[Vec<f64>; 2]; 2] = Default::default();
     for _ in 0..rounds {
         for (way, (server, client, address)) in
-            [by_hand.clone(), (server.clone(), client.clone(), address)].into_iter().enumerate()
+            [plain.clone(), (server.clone(), client.clone(), address)].into_iter().enumerate()
         {
             let (rate, latency) = stream(&server, &client, address)?;
             found[way][0].push(rate);
@@ -218,6 +277,7 @@ fn tunnels(lab: &Lab, rounds: usize) -> Result<()> {
 /// Octets a second in millions from client to server, and how many microseconds one takes there and back.
 fn stream(server: &Namespace, client: &Namespace, address: Ipv4Addr) -> Result<(f64, f64)> {
     const PINGS: u32 = 2000;
+    const PIECE: usize = 1 << 17;
     let listener = server.inside(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
     let port = listener.local_addr()?.port();
     let serving = thread::spawn(move || -> Result<u64> {
@@ -228,7 +288,8 @@ fn stream(server: &Namespace, client: &Namespace, address: Ipv4Addr) -> Result<(
             stream.read_exact(&mut octet)?;
             stream.write_all(&octet)?;
         }
-        Ok(std::io::copy(&mut stream, &mut std::io::sink())?)
+        // In small pieces it would be the receiver that is measured.
+        Ok(std::io::copy(&mut BufReader::with_capacity(PIECE, stream), &mut std::io::sink())?)
     });
     let (latency, begun) = client.inside(move || {
         let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, port)), LIMIT)?;
@@ -239,7 +300,7 @@ fn stream(server: &Namespace, client: &Namespace, address: Ipv4Addr) -> Result<(
             stream.read_exact(&mut octet)?;
         }
         let latency = begun.elapsed().as_secs_f64() * 1e6 / f64::from(PINGS);
-        let (octets, begun) = (vec![7; 1 << 17], Instant::now());
+        let (octets, begun) = (vec![7; PIECE], Instant::now());
         while begun.elapsed() < Duration::from_secs(1) {
             stream.write_all(&octets)?;
         }
@@ -253,9 +314,7 @@ fn stream(server: &Namespace, client: &Namespace, address: Ipv4Addr) -> Result<(
 
 /// How long a container waits for the address of a service, and how many of ten thousand questions within a second stay unanswered.
 fn names(node: &Node) -> Result<()> {
-    let id = node.skep(&["inspect", "--format", "{{.Id}}", "end"]).ok();
-    let net = node.run_root.join("netns").join(id.get(..12).unwrap_or_default());
-    let inside = Namespace { net, uts: node.namespace.uts.clone() };
+    let inside = namespace_of(node, "end");
     let mut times = inside.inside(|| {
         let ask = || {
             let begun = Instant::now();

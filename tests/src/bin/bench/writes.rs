@@ -15,7 +15,7 @@ use crate::measure::timed;
 
 const SECONDS: u64 = 3;
 /// So many at a time, and how many changes a second are promised of one manager and of three.
-const CLIENTS: [(u32, [u64; 2]); 2] = [(1, [1200, 3000]), (16, [5000, 10_000])];
+const CLIENTS: [(u32, [u64; 2]); 2] = [(1, [3000, 1200]), (16, [10_000, 5000])];
 
 /// Prints medians of `rounds` for one manager, docker's in turn with skep's, and for three of skep's.
 pub(crate) fn measure(rounds: usize) -> Result<()> {
