@@ -5,6 +5,7 @@
 //! connection is told to let go of it ([`Claim`]).
 
 use std::io::{self, Cursor};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -12,8 +13,9 @@ use axum::extract::{FromRequest, Request};
 use axum::http::header;
 use axum::response::Response;
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use futures::{Stream, StreamExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -22,6 +24,8 @@ use crate::frames::RAW_STREAM;
 
 /// How often it is looked whether a client is there that is shown nothing.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_secs(5);
+/// How long it is waited for a client to read the answer's head: one may type first.
+const HEAD_PATIENCE: Duration = Duration::from_secs(1);
 
 /// What a client types, as it comes.
 pub(crate) type Typed = Box<dyn AsyncRead + Send + Unpin>;
@@ -36,14 +40,19 @@ pub(crate) struct Hijack {
 /// In an answer: it is none, and the connection is wanted instead.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the connection is a program's from here on")]
-pub(crate) struct Claim(mpsc::Sender<(Typed, Shown)>);
+pub(crate) struct Claim(mpsc::Sender<(Typed, Shown, Option<OwnedFd>)>);
 
 impl Claim {
-    /// Gives the connection away, with what has been read of it too far.
-    pub(crate) fn settle(&self, ahead: Bytes, connection: impl AsyncRead + AsyncWrite + Send + 'static) {
+    /// Gives the connection away, with what has been read of it too far, and another descriptor if it is a unix socket.
+    pub(crate) fn settle(
+        &self,
+        ahead: Bytes,
+        local: Option<OwnedFd>,
+        connection: impl AsyncRead + AsyncWrite + Send + 'static,
+    ) {
         let (typed, shown) = tokio::io::split(connection);
         // Where nobody takes it, it is closed.
-        self.0.try_send((Box::new(Cursor::new(ahead).chain(typed)), Box::new(shown))).ok();
+        self.0.try_send((Box::new(Cursor::new(ahead).chain(typed)), Box::new(shown), local)).ok();
     }
 }
 
@@ -71,11 +80,15 @@ impl Hijack {
         let head = self.head(content_type);
         let (claim, mut settled) = mpsc::channel(1);
         tokio::spawn(async move {
-            let Some((typed, shown)) = settled.recv().await else {
+            let Some((typed, mut shown, local)) = settled.recv().await else {
                 return tracing::debug!("a client left before it was connected");
             };
-            let pieces = stream::iter([Ok(Bytes::from(head))]).chain(session(typed));
-            if let Err(error) = show(Box::pin(pieces), shown, LOOK_AGAIN).await {
+            let pieces = Box::pin(session(typed));
+            let connected = async {
+                hand_over(&head, &mut shown, local).await?;
+                show(pieces, shown, LOOK_AGAIN).await
+            };
+            if let Err(error) = connected.await {
                 tracing::debug!(%error, "a client is connected no more");
             }
         });
@@ -93,6 +106,26 @@ impl Hijack {
             false => format!("HTTP/1.1 200 OK\r\nContent-Type: {RAW_STREAM}\r\n\r\n"),
         }
     }
+}
+
+/// Sends the answer's head, and over a unix socket waits until the client has read it. docker-py loses what it finds behind the
+/// head, and a program may have said everything by then.
+async fn hand_over(head: &str, shown: &mut Shown, local: Option<OwnedFd>) -> io::Result<()> {
+    // Such a socket is said to have room anew whenever the other end has read (`EPOLLET` in epoll(7)).
+    let room = local.and_then(|socket| UnixStream::from_std(socket.into()).ok());
+    let next_room = async || {
+        if let Some(room) = &room
+            && timeout(HEAD_PATIENCE, room.writable()).await.is_ok()
+        {
+            // So that tokio forgets it, and waits for the next.
+            room.try_io(Interest::WRITABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into())).ok();
+        }
+    };
+    next_room().await;
+    shown.write_all(head.as_bytes()).await?;
+    shown.flush().await?;
+    next_room().await;
+    Ok(())
 }
 
 /// Passes on what comes, until its end or the client's.
@@ -118,7 +151,7 @@ where
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use tokio::net::UnixStream;
+    use futures::stream;
 
     use super::*;
 

@@ -289,7 +289,10 @@ impl Server {
         let Err(error) = ended else { return };
         let claim = error.source().and_then(|source| source.downcast_ref::<Claim>());
         match (claim, conversation.into_parts()) {
-            (Some(claim), Some(parts)) => claim.settle(parts.read_buf, parts.io.into_inner()),
+            (Some(claim), Some(parts)) => {
+                let connection = parts.io.into_inner();
+                claim.settle(parts.read_buf, connection.local_socket(), connection);
+            }
             _ => tracing::debug!(%error, "a connection broke"),
         }
     }
@@ -432,6 +435,31 @@ pub(crate) mod tests {
             tokio::join!(server.clone().converse(Connection::new(Box::new(near), guest)), talked);
         }
         server.present.subscribe().wait_for(|present| present.guests == 0).await.unwrap();
+    }
+
+    /// docker-py reads the head through a buffer, and all else past it.
+    #[tokio::test]
+    async fn what_a_program_says_at_once_does_not_come_with_the_head() {
+        async fn say(request: Request<Body>) -> Result<Response<Body>, Failure> {
+            let (hijack, Ignored) = Hijack::after(request).await?;
+            Ok(hijack.connect("a/b", |_| ReaderStream::new(&b"said"[..])))
+        }
+        let server = server(Router::new().route("/", post(say)));
+        let (near, mut far) = UnixStream::pair().unwrap();
+        let guest = Guest::new(Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap(), &server.present);
+        let talked = async {
+            far.write_all(b"POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
+            far.readable().await.unwrap();
+            // A client that is slow to wake.
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
+            let (mut head, mut said) = (Vec::with_capacity(4096), String::new());
+            far.read_buf(&mut head).await.unwrap();
+            far.read_to_string(&mut said).await.unwrap();
+            assert_eq!((head.ends_with(b"\r\n\r\n"), said.as_str()), (true, "said"));
+        };
+        tokio::join!(server.clone().converse(Connection::new(Box::new(near), guest)), talked);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,11 +1,14 @@
 //! A connection with the place that it takes.
 
+use std::any::Any;
 use std::io::{self, IoSlice};
+use std::os::fd::{AsFd, OwnedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::UnixStream;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
@@ -17,9 +20,9 @@ use crate::transfer::Present;
 const LINGER: Duration = Duration::from_secs(4);
 
 /// What bytes come and go by.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(super) trait Stream: Any + AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+impl<T: Any + AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Somebody who is counted until this is dropped.
 pub(super) struct Guest {
@@ -50,6 +53,12 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn new(stream: Box<dyn Stream>, guest: Guest) -> Self {
         Self { stream, guest: Some(guest) }
+    }
+
+    /// Another descriptor of it, if it is a unix socket.
+    pub(super) fn local_socket(&self) -> Option<OwnedFd> {
+        let stream: &dyn Any = self.stream.as_ref();
+        stream.downcast_ref::<UnixStream>()?.as_fd().try_clone_to_owned().ok()
     }
 }
 
