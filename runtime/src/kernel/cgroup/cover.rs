@@ -13,6 +13,7 @@ use nix::fcntl::{OFlag, open};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::Mode;
+use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use skep_common::id_map::in_user_namespace;
 
 use super::discover::{HIDDEN, Hierarchy, ROOT, hierarchies, mounted, unescape};
@@ -24,21 +25,25 @@ use super::{KernelError, Result, cgroup_error};
 pub(crate) struct Cover {
     /// From the root of version 2, to a directory that is none of its cgroups. `None`: the hierarchies are gone for good.
     detour: Option<PathBuf>,
+    /// Version 2 was mounted for it, where it is not the machine's only one.
+    is_mounted: bool,
 }
 
 impl Cover {
+    const NONE: Self = Self { detour: None, is_mounted: false };
+
     /// Covers them. `directory` is one of the container's own.
     ///
     /// # Errors
     /// There are no cgroups, or nothing can be mounted.
     pub(crate) fn new(directory: &Path) -> Result<Self> {
         if HIDDEN.get().is_some() {
-            return Ok(Self { detour: None });
+            return Ok(Self::NONE);
         }
         let found = hierarchies()?;
         // Where there is no version 2, every process of the machine would be said to be in one from its first mount on.
         if in_user_namespace() || !found.iter().any(|hierarchy| hierarchy.unified) && !is_mounted_elsewhere() {
-            return take_away(found).map(|()| Self { detour: None });
+            return take_away(found).map(|()| Self::NONE);
         }
         Self::by_version_2(directory).map_err(cgroup_error("hide", Path::new(ROOT)))
     }
@@ -52,8 +57,11 @@ impl Cover {
         }
         let up = Path::new(ROOT).components().skip(1).map(|_| Path::new(".."));
         let detour = up.collect::<PathBuf>().join(directory.strip_prefix("/").map_err(io::Error::other)?);
+        if statfs(ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC {
+            return Ok(Self { detour: Some(detour), is_mounted: false });
+        }
         let own = File::open("/proc/self/ns/cgroup")?;
-        let cover = mount_version_2().map(|()| Self { detour: Some(detour) });
+        let cover = mount_version_2().map(|()| Self { detour: Some(detour), is_mounted: true });
         setns(own, CloneFlags::CLONE_NEWCGROUP)?;
         Ok(cover?)
     }
@@ -66,7 +74,7 @@ impl Cover {
 
 impl Drop for Cover {
     fn drop(&mut self) {
-        if self.detour.is_some()
+        if self.is_mounted
             && let Err(errno) = umount2(ROOT, MntFlags::MNT_DETACH)
         {
             tracing::warn!(%errno, "the cgroups stay covered");
