@@ -162,6 +162,22 @@ fn a_user_has_containers_without_root_and_nothing_stays() {
 }
 
 #[test]
+fn a_user_sees_the_hosts_cgroups_where_they_are_mounted_in_every_life() {
+    let lab = Lab::shared(1);
+    let me = User::on(&lab, 7);
+    let look = "ls /groups | xargs; false";
+    let words = ["run", "-d", "--name", "watcher", "--network", "none", "--restart", "on-failure:1"];
+    me.skep(&[&words[..], &["-v", "/sys/fs/cgroup:/groups", "busybox", "sh", "-c", look]].concat()).ok();
+    let seen = wait_until(Duration::from_secs(60), "both lives to have looked", || {
+        let seen = me.skep(&["logs", "watcher"]).stdout;
+        (seen.lines().count() == 2).then(|| seen.clone()).ok_or(seen)
+    });
+    let lives: Vec<&str> = seen.lines().collect();
+    assert!(!lives[0].is_empty() && lives[0] == lives[1], "{seen}");
+    me.leave();
+}
+
+#[test]
 fn an_image_is_built_on_for_a_user() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 2);

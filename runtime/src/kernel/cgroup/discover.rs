@@ -81,14 +81,14 @@ impl Hierarchy {
     }
 }
 
-/// Set once this process has hidden the host's hierarchies from its mount namespace.
-pub(super) static HIDDEN: OnceLock<Vec<Hierarchy>> = OnceLock::new();
+/// Set before this process goes on in a cgroup namespace of its own, from which it would not find them as they are.
+pub(super) static REMEMBERED: OnceLock<Vec<Hierarchy>> = OnceLock::new();
 
 /// All hierarchies of this host; for an ordinary user, what of them is his: often nothing. It may move his process to where he
 /// has some.
 pub(crate) fn hierarchies() -> Result<Vec<Hierarchy>> {
-    if let Some(hidden) = HIDDEN.get() {
-        return Ok(hidden.clone());
+    if let Some(known) = REMEMBERED.get() {
+        return Ok(known.clone());
     }
     let mut found = mounted()?;
     let own = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
