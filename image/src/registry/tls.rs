@@ -57,8 +57,8 @@ pub(super) fn for_host(host: &str, settings: &RegistrySettings, verify: bool) ->
     Ok(HostTls { own: configure(verifier, certificate.as_deref().zip(key.as_deref()))?, others })
 }
 
-/// Unless it is to `verify`, whoever answers is believed. Files that somebody has named are read at once: he hears what is wrong
-/// with them.
+/// Unless it is to `verify`, whoever answers is believed. What is kept for one host is read at once, and a bundle that somebody
+/// has named is opened: he hears what is wrong with them.
 fn verifier(
     bundle: Option<&Path>,
     authorities: &[PathBuf],
@@ -67,7 +67,12 @@ fn verifier(
     let signatures = AnyServer::new(Arc::new(ring::default_provider()));
     Ok(match verify {
         false => Arc::new(signatures),
-        true if bundle.is_none() && authorities.is_empty() => Arc::new(System { signatures, read: OnceLock::new() }),
+        true if authorities.is_empty() => {
+            if let Some(path) = bundle {
+                fs::File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
+            }
+            Arc::new(System { signatures, bundle: bundle.map(Path::to_owned), read: OnceLock::new() })
+        }
         true => trusting(roots(bundle, authorities)?)?,
     })
 }
@@ -83,6 +88,8 @@ fn trusting(roots: RootCertStore) -> Result<Arc<WebPkiServerVerifier>, String> {
 struct System {
     /// Checks that the server has the key of its certificate, whoever has made that.
     signatures: AnyServer,
+    /// Where they are, if not in the usual place.
+    bundle: Option<PathBuf>,
     read: OnceLock<Result<Arc<WebPkiServerVerifier>, String>>,
 }
 
@@ -95,7 +102,7 @@ impl ServerCertVerifier for System {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let read = self.read.get_or_init(|| trusting(roots(None, &[])?));
+        let read = self.read.get_or_init(|| trusting(roots(self.bundle.as_deref(), &[])?));
         let verifier = read.as_ref().map_err(|reason| rustls::Error::General(reason.clone()))?;
         verifier.verify_server_cert(own, intermediates, name, ocsp_response, now)
     }
@@ -198,5 +205,18 @@ mod tests {
         let error = for_host("a.io:5000", &settings(directories.to_vec()), true).unwrap_err();
         assert!(error.starts_with(path.to_str().unwrap()), "{error}");
         assert!(for_host("b.io", &settings(directories.to_vec()), true).is_ok());
+    }
+
+    #[test]
+    fn a_bundle_that_is_missing_is_named_at_once_and_a_broken_one_when_it_is_needed() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("bundle.pem");
+        let name = path.to_str().unwrap();
+        assert!(verifier(Some(&path), &[], true).unwrap_err().starts_with(name));
+        fs::write(&path, "-----BEGIN CERTIFICATE-----\n").unwrap();
+        let (server, lazy) = (ServerName::try_from("a.io").unwrap(), verifier(Some(&path), &[], true).unwrap());
+        let now = UnixTime::since_unix_epoch(std::time::Duration::ZERO);
+        let refused = lazy.verify_server_cert(&CertificateDer::from(vec![0]), &[], &server, &[], now).unwrap_err();
+        assert!(refused.to_string().contains(name), "{refused}");
     }
 }
