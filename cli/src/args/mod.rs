@@ -82,6 +82,7 @@ enum Frequent {
     Start(container::Start),
     Exec(container::Exec),
     Ps(container::List),
+    Pull(image::Pull),
     Inspect(system::Inspect),
     Stop(container::Stop),
     Rm(container::Remove),

@@ -107,5 +107,5 @@ pub(crate) fn for_container(node: &Node, image: &str, platform: &PlatformChoice,
 fn pull(node: &Node, reference: &Reference, platform: &PlatformChoice, progress: &dyn Progress) -> Result<Pulled> {
     let mut options = context::registry_options()?;
     platform.apply(&mut options);
-    context::block_on(async { Ok(node.engine().pull_image(reference, &options, progress).await?) })
+    context::block_on_here(async { Ok(node.engine().pull_image(reference, &options, progress).await?) })
 }
