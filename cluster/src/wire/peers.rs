@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -18,6 +19,12 @@ use super::{CALL_WINDOW, CONNECTION_WINDOW, Tls, WireError};
 use crate::model::NodeId;
 use crate::surroundings::Clock;
 use crate::timing::Timing;
+
+/// What a connection to a node carries is large. Each frame, and each read, is a turn through the kernel; HTTP/2 and TLS would
+/// take one for 16 and for 4 KiB.
+const BULK_BYTES: u32 = 256 << 10;
+/// Several of those are on their way for each call.
+const BULK_WINDOW: u32 = 4 * BULK_BYTES;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -120,7 +127,7 @@ fn lazy(
     let connector = tower::service_fn(move |_: Uri| {
         let (config, clock) = (config(), clock.clone());
         async move {
-            match clock.limit(limit, connect(target, config, MANAGER_NAME)).await {
+            match clock.limit(limit, connect(target, config, MANAGER_NAME, 1)).await {
                 Ok(result) => result.map(TokioIo::new),
                 Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{target} did not answer in time"))),
             }
@@ -142,9 +149,10 @@ pub(crate) async fn channel_to_node(
     let (config, node) = (tls.current().client.clone(), node.clone());
     let connector = tower::service_fn(move |_: Uri| {
         let (config, node) = (config.clone(), node.clone());
-        async move { connect(target, config, &node).await.map(TokioIo::new) }
+        async move { connect(target, config, &node, BULK_BYTES as usize).await.map(TokioIo::new) }
     });
     let endpoint = endpoint(target, timing).map_err(io::Error::other)?;
+    let endpoint = endpoint.max_frame_size(BULK_BYTES).initial_stream_window_size(BULK_WINDOW);
     endpoint.connect_with_connector(connector).await.map_err(io::Error::other)
 }
 
@@ -164,10 +172,15 @@ fn endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, WireError> {
         .keep_alive_while_idle(true))
 }
 
-/// Only `name` is believed to be there.
-async fn connect(target: SocketAddr, config: Arc<ClientConfig>, name: &str) -> io::Result<TlsStream<TcpStream>> {
+/// Only `name` is believed to be there. At least so many bytes are asked of the kernel `at_once`.
+async fn connect(
+    target: SocketAddr,
+    config: Arc<ClientConfig>,
+    name: &str,
+    at_once: usize,
+) -> io::Result<TlsStream<BufReader<TcpStream>>> {
     let stream = TcpStream::connect(target).await?;
     stream.set_nodelay(true)?;
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    TlsConnector::from(config).connect(name, stream).await
+    TlsConnector::from(config).connect(name, BufReader::with_capacity(at_once, stream)).await
 }

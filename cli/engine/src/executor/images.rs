@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
@@ -17,13 +17,12 @@ use skep_image::{
     shared_blob,
 };
 use tokio::time::{Instant, sleep};
-use tokio_util::io::ReaderStream;
 
 use super::blocking;
 use crate::error::chain_of;
 
-/// In one piece.
-const PIECE_BYTES: usize = 256 << 10;
+/// In one piece, which with what is said of it fits into one frame.
+const PIECE_BYTES: usize = 255 << 10;
 /// So often it is looked whether something has come that somebody waits for.
 const LOOK: Duration = Duration::from_millis(50);
 /// So often he is told that it gets on.
@@ -199,26 +198,31 @@ enum Found {
 enum Turn {
     /// It is waited for; the pull had come so far.
     Waiting(u64),
-    Sending(ReaderStream<tokio::fs::File>),
+    Sending(File),
     Over,
 }
 
 async fn next(sharing: &Sharing, wanted: &Wanted, turn: Turn) -> Option<(Result<Bytes, ExecutorError>, Turn)> {
     match turn {
         Turn::Waiting(seen) => Some(match sharing.look(wanted, seen).await {
-            Ok(Found::Here(file)) => {
-                let pieces = ReaderStream::with_capacity(tokio::fs::File::from_std(file), PIECE_BYTES);
-                (Ok(Bytes::new()), Turn::Sending(pieces))
-            }
+            Ok(Found::Here(file)) => (Ok(Bytes::new()), Turn::Sending(file)),
             Ok(Found::Coming(come)) => (Ok(Bytes::new()), Turn::Waiting(come)),
             Err(error) => (Err(error), Turn::Over),
         }),
-        Turn::Sending(mut pieces) => {
-            let piece = pieces.next().await?;
-            Some((piece.map_err(|error| ExecutorError::Temporary(error.to_string())), Turn::Sending(pieces)))
-        }
+        Turn::Sending(file) => match blocking(move || Ok((piece_of(&file)?, file))).await {
+            Ok((piece, _)) if piece.is_empty() => None,
+            Ok((piece, file)) => Some((Ok(piece), Turn::Sending(file))),
+            Err(error) => Some((Err(error), Turn::Over)),
+        },
         Turn::Over => None,
     }
+}
+
+/// The next one, read to where it is sent from; empty at the end.
+fn piece_of(file: &File) -> Result<Bytes, ExecutorError> {
+    let mut piece = Vec::with_capacity(PIECE_BYTES);
+    let read = file.take(PIECE_BYTES as u64).read_to_end(&mut piece);
+    read.map(|_| piece.into()).map_err(|error| ExecutorError::Temporary(error.to_string()))
 }
 
 #[async_trait]
