@@ -64,9 +64,11 @@ impl Drop for Left<'_> {
 
 /// What several calls want to be committed as one.
 struct Round {
-    /// The stored state with what they want. Its version is that of the stored one: which one theirs will have is not
+    /// The stored state with what they want, as far as it is `foreseen`. Its version is that of the stored one: which one theirs will have is not
     /// known yet, so that nobody may change what another of them has changed.
     view: View,
+    /// So many of the transaction's actions. Those of whoever is the last are never needed.
+    foreseen: usize,
     transaction: StoreTransaction,
     bytes: usize,
     changed: BTreeSet<ObjectId>,
@@ -131,11 +133,11 @@ impl ControlService {
                 return Err(refusal.clone());
             }
             let (mut round, mut members) = self.round(&mut writing, gives, turn).await?;
-            let mut decision = decide(&round.view);
+            let mut decision = decide(round.view(self.surroundings.clock.now_ns()));
             if !round.takes(&decision) {
                 let turn = self.commit(&mut writing).await.filter(|_| gives);
                 (round, members) = self.round(&mut writing, gives, turn).await?;
-                decision = decide(&round.view);
+                decision = decide(round.view(self.surroundings.clock.now_ns()));
             }
             let result = match decision {
                 Decision::Answer(_) => {
@@ -154,7 +156,7 @@ impl ControlService {
                 Decision::Change(actions, result) => {
                     let name = if request_id.is_empty() { self.surroundings.chance.id() } else { request_id.clone() };
                     let done = RequestDone { id: name, answer: request::written(&result), ..RequestDone::default() };
-                    round.add(actions, done, self.surroundings.clock.now_ns());
+                    round.add(actions, done);
                     result
                 }
             };
@@ -226,6 +228,7 @@ impl ControlService {
         };
         let round = writing.round.get_or_insert_with(|| Round {
             view: View::clone(&view),
+            foreseen: 0,
             transaction: StoreTransaction::default(),
             bytes: 0,
             changed: BTreeSet::new(),
@@ -330,13 +333,18 @@ impl Round {
         }
     }
 
-    fn add(&mut self, actions: Vec<StoreAction>, done: RequestDone, now_ns: i64) {
+    /// On which the next one decides.
+    fn view(&mut self, now_ns: i64) -> &View {
+        let actions = &self.transaction.actions;
+        self.view.foresee(actions.get(self.foreseen..).unwrap_or_default(), now_ns);
+        self.foreseen = actions.len();
+        &self.view
+    }
+
+    fn add(&mut self, actions: Vec<StoreAction>, done: RequestDone) {
         self.bytes += bytes(&actions);
         self.changed.extend(actions.iter().filter_map(ObjectId::of));
-        let wanted = StoreTransaction { actions, time_ns: now_ns, ..StoreTransaction::default() };
-        // What does not fit here does not fit on the stored state either, which then refuses the round.
-        let _ = self.view.apply(&wanted, self.view.version());
-        self.transaction.actions.extend(wanted.actions);
+        self.transaction.actions.extend(actions);
         if self.transaction.request_id.is_empty() {
             (self.transaction.request_id, self.transaction.answer) = (done.id, done.answer);
         } else {

@@ -233,15 +233,7 @@ impl View {
         let changed: Vec<ObjectId> = transaction.actions.iter().filter_map(ObjectId::of).collect();
         // What several have changed together is told once.
         let before: BTreeMap<&ObjectId, Option<Told>> = changed.iter().map(|id| (id, Told::find(self, id))).collect();
-        for action in &transaction.actions {
-            match &action.action {
-                Some(store_action::Action::Create(object)) | Some(store_action::Action::Update(object)) => {
-                    self.put(object, version, transaction.time_ns);
-                }
-                Some(store_action::Action::Remove(reference)) => self.delete(reference.kind(), &reference.id),
-                None => {}
-            }
-        }
+        self.carry_out(&transaction.actions, version, transaction.time_ns);
         let told = before.into_iter().filter_map(|(id, before)| {
             happened::event(id, before.as_ref(), Told::find(self, id).as_ref(), transaction.time_ns)
         });
@@ -252,6 +244,26 @@ impl View {
         self.requests.remember(transaction, version);
         self.version = version;
         Ok(())
+    }
+
+    /// Makes the objects what they will be after these actions, for who decides on what is to be committed with them. Version and
+    /// events stay as they are. What does not fit is left out: the stored state will refuse it.
+    pub(crate) fn foresee(&mut self, actions: &[StoreAction], time_ns: i64) {
+        if actions.iter().all(|action| self.check(action).is_ok()) {
+            self.carry_out(actions, self.version, time_ns);
+        }
+    }
+
+    fn carry_out(&mut self, actions: &[StoreAction], version: u64, time_ns: i64) {
+        for action in actions {
+            match &action.action {
+                Some(store_action::Action::Create(object)) | Some(store_action::Action::Update(object)) => {
+                    self.put(object, version, time_ns);
+                }
+                Some(store_action::Action::Remove(reference)) => self.delete(reference.kind(), &reference.id),
+                None => {}
+            }
+        }
     }
 
     /// Marks that the entry at `version` was seen, though it changed nothing.
