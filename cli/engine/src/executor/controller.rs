@@ -52,12 +52,21 @@ impl TaskController {
         &self,
         work: impl FnOnce(&Machine, Option<String>) -> Result<T, ExecutorError> + Send + 'static,
     ) -> Result<T, ExecutorError> {
+        blocking(self.on_container(work)).await
+    }
+
+    /// The same, for whoever has a thread for it.
+    fn on_container<T, W>(&self, work: W) -> impl FnOnce() -> Result<T, ExecutorError> + use<T, W>
+    where
+        W: FnOnce(&Machine, Option<String>) -> Result<T, ExecutorError>,
+    {
         let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
-        blocking(move || {
-            let id = machine.container_of(&task)?;
-            work(&machine, id)
-        })
-        .await
+        move || work(&machine, machine.container_of(&task)?)
+    }
+
+    /// The container's id, if there is one.
+    async fn container(&self) -> Result<Option<String>, ExecutorError> {
+        self.machine.looks.take(self.on_container(|_, id| Ok(id))).await
     }
 
     /// Runs what comes before a container that runs is stopped. Returns the seconds that it then has to end; `None`: its own.
@@ -118,13 +127,13 @@ impl TaskController {
 #[async_trait]
 impl Controller for TaskController {
     async fn prepare(&self, registry_auth: &str) -> Result<(), ExecutorError> {
-        if self.with_container(|_, id| Ok(id.is_some())).await? {
+        if self.container().await?.is_some() {
             return Ok(());
         }
         self.have_images(registry_auth).await?;
         self.have_networks().await?;
         let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
-        blocking(move || {
+        let create = move || {
             let removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
             if *removed {
                 return Err(ExecutorError::Temporary("the task is no longer wanted here".to_owned()));
@@ -136,8 +145,8 @@ impl Controller for TaskController {
                 machine.note_container(&task, Some(created.id));
                 Ok(())
             })
-        })
-        .await
+        };
+        self.machine.starts.take(create).await
     }
 
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError> {
@@ -165,7 +174,7 @@ impl Controller for TaskController {
     async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
         let begun = Instant::now();
         let contents = Facts::new(&self.task, &hostname()).contents(&self.task, blobs)?;
-        self.with_container(move |machine, id| {
+        let start = self.on_container(move |machine, id| {
             let id = id.ok_or_else(|| ExecutorError::Fatal("the task's container is gone".to_owned()))?;
             let (_, state) = machine.runtime.record(&id).map_err(of_runtime)?;
             if state.status.is_active() || state.started_at.is_some() {
@@ -179,12 +188,12 @@ impl Controller for TaskController {
             }
             tracing::debug!(container.id = %id, "started");
             Ok(())
-        })
-        .await
+        });
+        self.machine.starts.take(start).await
     }
 
     async fn post_start(&self) -> Result<(), ExecutorError> {
-        match self.with_container(|_, id| Ok(id)).await? {
+        match self.container().await? {
             Some(id) => hooks::post_start(&self.machine, &id, &self.task.spec.container).await,
             None => Ok(()),
         }
@@ -218,7 +227,7 @@ impl Controller for TaskController {
 
     async fn observe(&self) -> Result<Observed, ExecutorError> {
         let task = Arc::clone(&self.task);
-        self.with_container(move |machine, id| {
+        let look = self.on_container(move |machine, id| {
             let Some(id) = id else { return Ok(Observed::default()) };
             let (record, state) = match machine.runtime.known_record(&id) {
                 Ok(found) => found,
@@ -227,10 +236,10 @@ impl Controller for TaskController {
             };
             let has_health_check = record.resolved.health.is_some();
             let hooks_left = hooks::are_left(&machine.directory_of(&id), &task.spec.container);
-            let seen = observed(&id, &state, has_health_check, ports(&machine.runtime, &id));
-            Ok(Observed { hooks_left, ..seen })
-        })
-        .await
+            let ports = if record.resolved.ports.is_empty() { Vec::new() } else { ports(&machine.runtime, &id) };
+            Ok(Observed { hooks_left, ..observed(&id, &state, has_health_check, ports) })
+        });
+        self.machine.looks.take(look).await
     }
 
     async fn changed(&self) {
@@ -241,7 +250,7 @@ impl Controller for TaskController {
             return;
         }
         // What happened before the first watch began is for the next look: this returns early.
-        if let Ok(Some(id)) = self.with_container(|_, id| Ok(id)).await
+        if let Ok(Some(id)) = self.container().await
             && let Ok(new) = self.machine.watcher.watch(&self.machine.directory_of(&id))
         {
             *watched = Some(Arc::new(new));

@@ -19,6 +19,7 @@ mod pull_tests;
 mod pulls;
 mod template;
 mod tunnel;
+mod turns;
 mod watch;
 
 use std::collections::{BTreeSet, HashMap};
@@ -51,6 +52,7 @@ use crate::advertised::Told;
 use crate::docker::swarm::Advertised;
 use crate::error::chain_of;
 use crate::host::{hostname, load_balancer, memory_bytes};
+use turns::Turns;
 
 /// The label by which a task's container is found.
 pub(crate) const TASK_LABEL: &str = "com.docker.swarm.task.id";
@@ -60,6 +62,12 @@ const DEVICES_MAX: usize = 1000;
 
 /// So many containers are removed at once when the node leaves.
 const LEAVING: usize = 16;
+
+/// So many containers are made or started at once for each processor: they wait for the disk and the kernel, too.
+const STARTS_EACH: usize = 4;
+
+/// So many are looked at at once.
+const LOOKS: usize = 4;
 
 /// So many networks that are assigned no more are remembered as lacking.
 const LACKED_MAX: usize = 32;
@@ -82,6 +90,10 @@ struct Machine {
     ports: Mutex<HeldPorts>,
     /// Wakes those who wait for containers to change.
     watcher: watch::Watcher,
+    /// For who makes or starts a container.
+    starts: Turns,
+    /// For who only looks at one.
+    looks: Turns,
     /// The images of tasks.
     pulls: pulls::Pulls,
     /// What it says of itself before anything that is on disk.
@@ -158,10 +170,20 @@ impl NodeExecutor {
     pub(crate) fn new(runtime: Runtime, registries: Registries, advertised: Advertised) -> std::io::Result<Self> {
         let watcher = watch::Watcher::new()?;
         let pulls = pulls::Pulls::new(runtime.clone(), registries);
-        let (containers, networks, ports) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (endpoints, tried, left) = (Mutex::default(), Arc::default(), RwLock::default());
-        let machine =
-            Machine { runtime, containers, networks, endpoints, ports, watcher, pulls, advertised, tried, left };
+        let machine = Machine {
+            runtime,
+            containers: Mutex::default(),
+            networks: Mutex::default(),
+            endpoints: Mutex::default(),
+            ports: Mutex::default(),
+            watcher,
+            starts: Turns::new(STARTS_EACH * processor_count()),
+            looks: Turns::new(LOOKS),
+            pulls,
+            advertised,
+            tried: Arc::default(),
+            left: RwLock::default(),
+        };
         Ok(Self { machine: Arc::new(machine) })
     }
 
