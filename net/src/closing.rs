@@ -3,6 +3,8 @@
 //! Used by the swarm's agent. Invariant: the container's record says so before the rules do, so that whoever makes them next
 //! leaves the ports closed, and gives them to nobody else.
 
+use std::sync::Arc;
+
 use crate::diff;
 use crate::error::Result;
 use crate::ids::SandboxId;
@@ -23,7 +25,7 @@ impl Net {
     fn close_ports_now(&self, id: &SandboxId) -> Result<()> {
         let _lock = self.paths.hold()?;
         let mut state = self.state()?;
-        let Some(record) = state.sandboxes.get_mut(id) else { return Ok(()) };
+        let Some(record) = state.sandboxes.get_mut(id).map(Arc::make_mut) else { return Ok(()) };
         record.closed = true;
         files::store_volatile(&self.paths.sandbox(id), record)?;
         let (mut desired, mut scope) = (Plan::default(), Scope::new());

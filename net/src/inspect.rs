@@ -183,7 +183,7 @@ fn find_overlay<'a>(node: &'a NodeRecord, name: &str) -> Option<&'a OverlayInten
 
 fn containers(state: &State, id: &NetworkId) -> Vec<EndpointView> {
     let mut views = Vec::new();
-    for record in state.sandboxes.values() {
+    for record in state.records() {
         for leg in record.sandbox.endpoints.iter().filter(|leg| leg.network == *id) {
             views.push(EndpointView {
                 sandbox: record.intent.id.to_string(),

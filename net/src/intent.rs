@@ -457,9 +457,9 @@ impl NodeIntent {
         more
     }
 
-    /// Whether somebody who may have connections is not there any more in `after`, which has no strays, or gets nothing new.
-    pub(crate) fn loses_endpoints(&self, after: &Self) -> bool {
-        self.endpoints.iter().filter(|endpoint| endpoint.is_there()).any(|endpoint| {
+    /// Who may have connections and is not there any more in `after`, which has no strays, or gets nothing new.
+    pub(crate) fn lost_endpoints<'a>(&'a self, after: &'a Self) -> impl Iterator<Item = &'a OverlayEndpoint> {
+        self.endpoints.iter().map(Arc::as_ref).filter(|endpoint| endpoint.is_there()).filter(|endpoint| {
             let now = after.endpoint(&endpoint.network, endpoint.address);
             now.is_none_or(|now| !now.is_there() || endpoint.serving && !now.serving)
         })

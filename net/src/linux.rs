@@ -144,8 +144,18 @@ impl Linux {
 
     /// Forgets tracked connections. That it fails only makes them last until they time out.
     pub(crate) fn forget(&mut self, place: &Place, is_stale: impl Fn(&Connection) -> bool) {
+        self.forget_of(place, None, is_stale);
+    }
+
+    /// The same, sooner where it is known by whom alone stale ones are answered.
+    pub(crate) fn forget_of(
+        &mut self,
+        place: &Place,
+        answered_by: Option<Ipv4Addr>,
+        is_stale: impl Fn(&Connection) -> bool,
+    ) {
         let Ok(socket) = self.socket(place, Protocol::Netfilter) else { return };
-        match conntrack::forget(socket, is_stale) {
+        match conntrack::forget(socket, answered_by, is_stale) {
             Ok(count) => tracing::debug!(%place, count, "forgot connections"),
             Err(failure) => tracing::debug!(%place, %failure, "connections are not forgotten"),
         }

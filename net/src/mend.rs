@@ -4,7 +4,6 @@
 //! asks whether there are rules. Invariant: that it fails is no reason to fail what somebody really wants.
 
 use std::collections::BTreeSet;
-use std::fs;
 
 use skep_common::error::chain_of;
 
@@ -34,7 +33,7 @@ impl Net {
 
     /// Whether there are containers and no rules, which some of them do not need.
     fn may_have_lost_rules(&self) -> bool {
-        let has_containers = fs::read_dir(self.paths.sandboxes()).is_ok_and(|mut records| records.next().is_some());
+        let has_containers = self.record_names().is_ok_and(|names| !names.is_empty());
         let has_rules = || table::exists(&NetlinkSocket::open(Protocol::Netfilter)?, Layer::default());
         has_containers && has_rules().is_ok_and(|has_rules| !has_rules)
     }
@@ -62,7 +61,7 @@ impl Net {
             legs.map(|leg| names::veth(record.intent.id.as_str(), leg.network.as_str()))
                 .all(|name| there.contains(&*name))
         };
-        if !state.sandboxes.values().all(is_whole) {
+        if !state.records().all(is_whole) {
             self.repair_for_others(state, linux);
         }
     }

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use skep_common::PortProtocol;
-use skep_common::files::{Cache, FileError, load, load_all, remove_replaced};
+use skep_common::files::{Cache, FileError, load, remove_replaced};
 
 use crate::diff::{self, Op};
 use crate::dns::records;
@@ -48,7 +48,9 @@ pub struct Net {
     pub(crate) uplink: Option<Uplink>,
     /// What the swarm's agent has applied last. Other processes change containers only.
     pub(crate) applied: Arc<Mutex<Option<Applied>>>,
-    records: Arc<Cache<Vec<SandboxRecord>>>,
+    records: Arc<Cache<SandboxRecord>>,
+    /// What their files are called.
+    record_names: Arc<Cache<Vec<String>>>,
     /// What lists show of them, for processes that need no more.
     listed: Arc<Cache<Vec<Arc<Sandbox>>>>,
 }
@@ -71,6 +73,7 @@ impl Net {
             uplink,
             applied: Arc::default(),
             records: Arc::default(),
+            record_names: Arc::default(),
             listed: Arc::default(),
         })
     }
@@ -103,7 +106,7 @@ impl Net {
 
     /// The same for who knows the node's record.
     pub(crate) fn state_without_node(&self) -> Result<State> {
-        let state = State::new(&self.paths, self.networks.list()?, Arc::unwrap_or_clone(self.connected()?));
+        let state = State::new(&self.paths, self.networks.list()?, self.connected()?);
         Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
     }
 
@@ -206,7 +209,7 @@ impl Net {
             SandboxRecord { version: state::VERSION, intent, sandbox: Arc::new(sandbox), closed: false, alone };
         let id = record.intent.id.clone();
         files::store_volatile(&self.paths.sandbox(&id), &record)?;
-        state.sandboxes.insert(id.clone(), record.clone());
+        state.sandboxes.insert(id.clone(), Arc::new(record.clone()));
         match self.make(&state, &record, previous.as_ref(), &known) {
             Ok(()) => {
                 self.write_local_names(&state, previous.iter().chain([&record]))?;
@@ -231,7 +234,7 @@ impl Net {
         let previous = SandboxRecord { alone: record.alone, ..previous };
         let id = previous.intent.id.clone();
         files::store_volatile(&self.paths.sandbox(&id), &previous)?;
-        state.sandboxes.insert(id, previous.clone());
+        state.sandboxes.insert(id, Arc::new(previous.clone()));
         self.make(&state, &previous, Some(record), &Plan::default())
     }
 
@@ -322,9 +325,6 @@ impl Net {
         let read = || -> Result<Vec<Arc<Sandbox>>> {
             Ok(self.connected()?.iter().map(|record| Arc::clone(&record.sandbox)).collect())
         };
-        if !self.records.is_empty() {
-            return read();
-        }
         let left = self.paths.known();
         let is_first = self.listed.take_over(&left);
         let listed = self.listed.get(&self.paths.sandboxes(), |_| read())?;
@@ -334,8 +334,33 @@ impl Net {
         Ok(listed.to_vec())
     }
 
-    fn connected(&self) -> Result<Arc<Vec<SandboxRecord>>> {
-        Ok(self.records.get(&self.paths.sandboxes(), load_all)?)
+    /// Of the records that this process has read before, only those are read again that were replaced.
+    fn connected(&self) -> Result<Vec<Arc<SandboxRecord>>> {
+        let read = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
+        let mut records = Vec::new();
+        for record in self.records.get_each(&self.paths.sandboxes(), &self.record_names()?, read) {
+            match record {
+                Ok(record) => records.push(record),
+                Err(Some(error)) => return Err(error),
+                // It has gone meanwhile.
+                Err(None) => {}
+            }
+        }
+        Ok(records)
+    }
+
+    /// The names of the records' files, in order.
+    pub(crate) fn record_names(&self) -> Result<Arc<Vec<String>>> {
+        self.record_names.get(&self.paths.sandboxes(), |directory| {
+            let mut names = files::names_in(directory)?;
+            names.retain(|name| !name.starts_with('.') && name.ends_with(".json"));
+            Ok(names)
+        })
+    }
+
+    /// Whose records there are. None of them is read.
+    fn connected_ids(&self) -> Result<Vec<SandboxId>> {
+        Ok(self.record_names()?.iter().filter_map(|name| SandboxId::new(name.strip_suffix(".json")?).ok()).collect())
     }
 
     /// Takes away the network of every container that is not `live`. Returns whose it took.
@@ -345,7 +370,7 @@ impl Net {
     pub fn gc(&self, live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
         let mut gone = Vec::new();
         let mut failure = None;
-        for id in self.sandboxes()?.iter().map(|sandbox| &sandbox.id).filter(|id| !live(id)) {
+        for id in self.connected_ids()?.iter().filter(|id| !live(id)) {
             match self.disconnect(id) {
                 Ok(()) => gone.push(id.clone()),
                 Err(error) => failure = failure.or(Some(error)),
@@ -368,9 +393,7 @@ impl Net {
     /// Another container whose namespace has the same name. The names of the records tell.
     fn namesake(&self, id: &SandboxId) -> Result<Option<SandboxId>> {
         let name = names::sandbox_namespace(id);
-        let records = files::names_in(&self.paths.sandboxes())?;
-        let mut ids = records.iter().filter_map(|record| SandboxId::new(record.strip_suffix(".json")?).ok());
-        Ok(ids.find(|other| other != id && names::sandbox_namespace(other) == name))
+        Ok(self.connected_ids()?.into_iter().find(|other| other != id && names::sandbox_namespace(other) == name))
     }
 
     /// What there should be in the namespaces that others share with somebody on these networks.
@@ -540,9 +563,12 @@ fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
     if record.sandbox.ports.is_empty() && record.intent.endpoints.iter().all(|leg| leg.published.is_empty()) {
         return;
     }
-    let ipv4 = ports::published_address(&record.sandbox).map(IpAddr::from);
-    let ipv6 = ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from);
-    linux.forget(&Place::Host, |connection| [ipv4, ipv6].contains(&Some(connection.answered_by)));
+    let ipv4 = ports::published_address(&record.sandbox);
+    let ipv6 = ports::published_ipv6_address(&record.sandbox.endpoints);
+    let own = [ipv4.map(IpAddr::from), ipv6.map(IpAddr::from)];
+    linux.forget_of(&Place::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
+        own.contains(&Some(connection.answered_by))
+    });
 }
 
 fn is_overlay(place: &Place) -> bool {

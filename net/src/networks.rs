@@ -77,7 +77,7 @@ fn require_unused(state: &State, network: &NetworkDefinition) -> Result<()> {
     if network.config_only || !state.in_use(network) {
         return Ok(());
     }
-    let records = state.sandboxes.values();
+    let records = state.records();
     let on_it = records.filter(|record| record.sandbox.endpoints.iter().any(|leg| leg.network == network.id));
     let mut users: Vec<&str> = on_it.map(|record| record.intent.name.as_str()).collect();
     if users.is_empty() {

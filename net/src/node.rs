@@ -25,7 +25,7 @@ pub(crate) use record::underlay;
 use crate::diff::{self, Op};
 use crate::error::{Error, Result};
 use crate::ids::{NetworkId, SandboxId};
-use crate::intent::{NodeIntent, OverlayIntent};
+use crate::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
 use crate::linux::Linux;
 use crate::model::{Layer, Place, Plan, Reach, Scope, Space};
 use crate::names::{BALANCER_PREFIX, INGRESS_SANDBOX, OVERLAY_PREFIX, sandbox_namespace, veth};
@@ -209,7 +209,7 @@ impl Net {
         let excerpt = excerpt.and_then(|excerpt| Some((excerpt.operations()?, excerpt)));
         let excerpt = match excerpt {
             Some((ops, excerpt)) => {
-                amend(&mut applied.known, ops, excerpt.loses_endpoints(), turn)?;
+                amend(&mut applied.known, ops, &excerpt.lost_endpoints(), turn)?;
                 Some(excerpt)
             }
             None => {
@@ -279,7 +279,7 @@ impl Net {
         let unsettled = failed.keys().flat_map(|part| parts.places(part, &ops)).collect();
         report.failures.extend(failed.into_iter().map(|(part, error)| failure(part, error)));
         report.operations = ops.len();
-        forget(state, linux, |place| is_first || has_new_rules(&ops, place));
+        forget(state, linux, None, |place| is_first || has_new_rules(&ops, place));
         self.let_through(state, linux);
         Ok(Known::new(plan, unsettled))
     }
@@ -290,7 +290,7 @@ impl Net {
         let Turn { state, record, linux, report } = turn;
         let Known { plan, unsettled, .. } = std::mem::take(&mut applied.known);
         let plan = plan.map_or_else(|| self.desired(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
-        let loses = applied.record.intent.loses_endpoints(&record.intent);
+        let loses = applied.record.intent.lost_endpoints(&record.intent).next().is_some();
         let is_unsettled = |(place, _): &(Place, Space)| unsettled.contains(place);
         let (planned, known): (BTreeMap<_, _>, BTreeMap<_, _>) = plan.places.into_iter().partition(is_unsettled);
         let known = Plan { places: known };
@@ -308,7 +308,7 @@ impl Net {
         // A busy balancer knows half a million connections, which are looked through. Where rules come late, what was lost
         // is not known any more.
         let loses = |place: &Place| loses || *place == Place::Host || unsettled.contains(place);
-        forget(state, linux, |place| has_new_rules(&ops, place) && loses(place));
+        forget(state, linux, None, |place| has_new_rules(&ops, place) && loses(place));
         let failing: Vec<BTreeSet<Place>> = failed.keys().map(|part| parts.places(part, &ops)).collect();
         if failing.iter().any(|places| places.is_disjoint(&unsettled))
             && let Some((_, error)) = failed.pop_first()
@@ -385,11 +385,11 @@ impl Net {
     }
 }
 
-/// Carries out the operations of an excerpt; `loses` says whether backends go.
-fn amend(known: &mut Known, mut ops: Vec<Op>, loses: bool, turn: &mut Turn) -> Result<()> {
+/// Carries out the operations of an excerpt; `lost` are the backends that go.
+fn amend(known: &mut Known, mut ops: Vec<Op>, lost: &[&OverlayEndpoint], turn: &mut Turn) -> Result<()> {
     known.amend(&mut ops);
     apply::up(&mut turn.linux, &ops)?;
-    forget(&turn.state, &mut turn.linux, |place| has_new_rules(&ops, place) && (loses || *place == Place::Host));
+    forget(&turn.state, &mut turn.linux, Some(lost), |place| *place != Place::Host || has_new_rules(&ops, place));
     turn.report.operations = ops.len();
     Ok(())
 }

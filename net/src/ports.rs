@@ -192,7 +192,7 @@ fn collides(a: &BoundPort, b: &BoundPort) -> bool {
 
 /// Who of ours has the port: another container, or the routing mesh.
 fn owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
-    let others = state.sandboxes.values().filter(|record| record.intent.id != *id);
+    let others = state.records().filter(|record| record.intent.id != *id);
     for record in others {
         if record.sandbox.ports.iter().any(|port| collides(port, wanted)) {
             return Some(format!("container {}", record.intent.name));
@@ -252,7 +252,8 @@ mod tests {
         let sandbox = Sandbox { id, name, namespace: PathBuf::new(), endpoints: Vec::new(), ports, dns: None };
         state.sandboxes.insert(
             web.id.clone(),
-            SandboxRecord { version: 1, intent: web.clone(), sandbox: Arc::new(sandbox), closed: false, alone: false },
+            SandboxRecord { version: 1, intent: web.clone(), sandbox: Arc::new(sandbox), closed: false, alone: false }
+                .into(),
         );
         // While it runs, somebody listens there for it: if not this test, then who was faster.
         let _listening = TcpListener::bind((Ipv4Addr::LOCALHOST, first));

@@ -178,7 +178,7 @@ fn release() -> Option<(u32, u32)> {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct State {
     pub(crate) networks: BTreeMap<NetworkId, NetworkDefinition>,
-    pub(crate) sandboxes: BTreeMap<SandboxId, SandboxRecord>,
+    pub(crate) sandboxes: BTreeMap<SandboxId, Arc<SandboxRecord>>,
     pub(crate) node: Option<Arc<NodeRecord>>,
     pub(crate) kernel: Kernel,
     /// For new containers: MTU of the link by which this machine's packets leave, in octets.
@@ -191,7 +191,7 @@ pub(crate) struct State {
 
 impl State {
     /// Of what was read, without the node's record.
-    pub(crate) fn new(paths: &NetPaths, networks: Vec<NetworkDefinition>, sandboxes: Vec<SandboxRecord>) -> Self {
+    pub(crate) fn new(paths: &NetPaths, networks: Vec<NetworkDefinition>, sandboxes: Vec<Arc<SandboxRecord>>) -> Self {
         Self {
             networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
             sandboxes: sandboxes.into_iter().map(|record| (record.intent.id.clone(), record)).collect(),
@@ -201,6 +201,11 @@ impl State {
             ports_elsewhere: false,
             alone: false,
         }
+    }
+
+    /// Of all sandboxes, by id.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &SandboxRecord> + Clone {
+        self.sandboxes.values().map(Arc::as_ref)
     }
 
     pub(crate) fn gateway_bridge(&self) -> Option<&NetworkDefinition> {
@@ -240,7 +245,7 @@ impl State {
 
     /// Addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv4Addr> {
-        let legs = self.sandboxes.values().flat_map(|record| &record.sandbox.endpoints);
+        let legs = self.records().flat_map(|record| &record.sandbox.endpoints);
         let legs = legs.filter(|leg| leg.network == network.id).map(|leg| leg.address.addr());
         let ingress = self.node.as_ref().and_then(|node| node.ingress_gateway_address);
         let ingress = ingress.filter(|_| network.name == names::GATEWAY_BRIDGE);
@@ -249,7 +254,7 @@ impl State {
 
     /// IPv6 addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_ipv6_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv6Addr> {
-        let legs = self.sandboxes.values().flat_map(|record| &record.sandbox.endpoints);
+        let legs = self.records().flat_map(|record| &record.sandbox.endpoints);
         let legs = legs.filter(|leg| leg.network == network.id).filter_map(|leg| leg.ipv6.as_ref());
         let mesh = self.mesh_ipv6_address().filter(|_| network.name == names::GATEWAY_BRIDGE);
         let gateway = network.ipv6.as_ref().and_then(|pool| pool.gateway);
@@ -264,7 +269,7 @@ impl State {
     /// Whether anything is on a local network.
     pub(crate) fn in_use(&self, network: &NetworkDefinition) -> bool {
         let has_mesh = self.node.as_ref().is_some_and(|node| node.ingress_gateway_address.is_some());
-        let mut legs = self.sandboxes.values().flat_map(|record| &record.sandbox.endpoints);
+        let mut legs = self.records().flat_map(|record| &record.sandbox.endpoints);
         has_mesh && network.name == names::GATEWAY_BRIDGE || legs.any(|leg| leg.network == network.id)
     }
 }

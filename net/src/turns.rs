@@ -115,7 +115,7 @@ mod tests {
         steps.push(wanted);
         for (number, (then, now)) in steps.iter().zip(&steps[1..]).enumerate() {
             now.validate().unwrap();
-            assert!(!then.loses_endpoints(now), "step {number}");
+            assert!(then.lost_endpoints(now).next().is_none(), "step {number}");
             let new = pieces(now).count() - pieces(then).count();
             assert!((1..=PART).contains(&new), "{new} in step {number}");
             assert_eq!(now.endpoints.len(), now.services.len(), "tasks come with their services");

@@ -14,9 +14,10 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{AccessFlags, Pid, access};
+use nix::unistd::{AccessFlags, Pid, access, getuid};
 use serde::{Deserialize, Serialize};
 use skep_common::files::{FileError, FileLock, is_own, load, remove_replaced};
+use skep_common::id_map::in_user_namespace;
 use skep_common::procfs;
 
 use crate::error::{Error, Result};
@@ -88,7 +89,9 @@ impl Leader {
 
 /// Whether the network that this process is in is not its to change, as the machine's is not an ordinary user's.
 pub fn is_network_closed() -> bool {
-    access("/proc/sys/net/ipv4/ip_forward", AccessFlags::W_OK) == Err(Errno::EACCES)
+    // The kernel looks for this name among those of all namespaces, which takes the longer the more containers there are.
+    let is_refused = || access("/proc/sys/net/ipv4/ip_forward", AccessFlags::W_OK) == Err(Errno::EACCES);
+    (!getuid().is_root() || in_user_namespace()) && is_refused()
 }
 
 /// The user's network.

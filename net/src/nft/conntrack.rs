@@ -5,7 +5,7 @@
 //! long as somebody sends.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use skep_common::PortProtocol;
 
@@ -19,6 +19,11 @@ const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_FILTER: u16 = 25;
+const CTA_FILTER_ORIG_FLAGS: u16 = 1;
+const CTA_FILTER_REPLY_FLAGS: u16 = 2;
+/// `CTA_FILTER_F_CTA_IP_SRC` of net/netfilter/nf_internals.h.
+const BY_SOURCE: u32 = 1;
 /// `IPS_SEEN_REPLY`.
 const SEEN_REPLY: u32 = 2;
 const CTA_TUPLE_IP: u16 = 1;
@@ -30,6 +35,7 @@ const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_DST_PORT: u16 = 3;
 const AF_UNSPEC: u8 = 0;
+const AF_INET: u8 = 2;
 const HEADER: usize = 4;
 
 /// What a connection is told by.
@@ -52,15 +58,20 @@ impl Connection {
     }
 }
 
-/// Forgets the connections for which this holds. Returns how many they were.
-pub(crate) fn forget(socket: &NetlinkSocket, is_stale: impl Fn(&Connection) -> bool) -> io::Result<usize> {
+/// Forgets the connections for which this holds. Returns how many they were. Where it holds for none but those `answered_by` one
+/// address, the kernel tells of no others (from Linux 5.8 on), which takes a small part of the time.
+pub(crate) fn forget(
+    socket: &NetlinkSocket,
+    answered_by: Option<Ipv4Addr>,
+    is_stale: impl Fn(&Connection) -> bool,
+) -> io::Result<usize> {
     // The kernel looks through one table for all namespaces, for ten milliseconds where that is empty.
     if count(socket) == Some(0) {
         return Ok(0);
     }
     let mut stale = Vec::new();
     // A busy machine tracks half a million of them.
-    socket.scan(message(IPCTNL_MSG_CT_GET, AF_UNSPEC), |payload| {
+    socket.scan(answered_by.map_or_else(|| message(IPCTNL_MSG_CT_GET, AF_UNSPEC), only), |payload| {
         if parse(Attributes::after(payload, HEADER)).is_some_and(|it| is_stale(&it)) {
             stale.push(payload.to_vec());
         }
@@ -82,6 +93,19 @@ pub(crate) fn forget(socket: &NetlinkSocket, is_stale: impl Fn(&Connection) -> b
         forgotten += usize::from(socket.request(request).is_ok());
     }
     Ok(forgotten)
+}
+
+/// Asks for the connections that one address answers. Not of IPv6, whose addresses many kernels compare the wrong way round.
+fn only(answered_by: Ipv4Addr) -> Message {
+    let mut request = message(IPCTNL_MSG_CT_GET, AF_INET);
+    request.nest(CTA_TUPLE_REPLY, |tuple| {
+        tuple.nest(CTA_TUPLE_IP, |addresses| addresses.bytes(CTA_IP_V4_SRC, &answered_by.octets()));
+    });
+    request.nest(CTA_FILTER, |filter| {
+        filter.u32(CTA_FILTER_ORIG_FLAGS, 0);
+        filter.u32(CTA_FILTER_REPLY_FLAGS, BY_SOURCE);
+    });
+    request
 }
 
 /// How many connections the socket's namespace tracks, if the kernel tells.
@@ -125,7 +149,7 @@ mod tests {
 
     /// Somebody's connection to port 80 of 10.0.0.2, which 10.0.0.7 answers.
     fn connection() -> Vec<u8> {
-        let mut message = message(0, nix::libc::AF_INET as u8);
+        let mut message = message(0, AF_INET);
         for (kind, from, to) in
             [(CTA_TUPLE_ORIG, [10_u8, 0, 0, 1], [10_u8, 0, 0, 2]), (CTA_TUPLE_REPLY, [10, 0, 0, 7], [10, 0, 0, 1])]
         {

@@ -1,4 +1,4 @@
-//! Which connections the kernel is to forget once rules have changed. It follows from the present state alone.
+//! Which connections the kernel is to forget once rules have changed. It follows from the present state alone; what has changed only says where to look.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,7 +8,7 @@ use skep_common::PortProtocol;
 use crate::balance::is_for_rules;
 use crate::diff::Op;
 use crate::ids::NetworkId;
-use crate::intent::OverlayIntent;
+use crate::intent::{OverlayEndpoint, OverlayIntent};
 use crate::linux::Linux;
 use crate::model::{Layer, Place};
 use crate::net::forget_untranslated;
@@ -26,11 +26,17 @@ pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
     })
 }
 
-/// Forgets connections that lead nowhere, in the places where rules are new.
-pub(super) fn forget(state: &State, linux: &mut Linux, has_new_rules: impl Fn(&Place) -> bool) {
+/// Forgets connections that lead nowhere, in the places that are changed. `lost` are all backends that have gone or get nothing new since
+/// the last time, if that is known.
+pub(super) fn forget(
+    state: &State,
+    linux: &mut Linux,
+    lost: Option<&[&OverlayEndpoint]>,
+    is_changed: impl Fn(&Place) -> bool,
+) {
     let Some(node) = &state.node else { return };
-    forget_lost_backends(node, linux, &has_new_rules);
-    if node.ingress_gateway_address.is_some() && has_new_rules(&Place::Host) {
+    forget_lost_backends(node, linux, lost, &is_changed);
+    if node.ingress_gateway_address.is_some() && is_changed(&Place::Host) {
         // Senders to ports that the mesh publishes over UDP are seen as new.
         let published = node.intent.services.iter().flat_map(|service| &service.ports);
         let udp = published.filter(|port| port.protocol == PortProtocol::Udp);
@@ -47,7 +53,7 @@ fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], linux: &m
     let serving = node.intent.endpoints.iter().filter(|endpoint| endpoint.network == ingress.id && endpoint.serving);
     let serving: BTreeSet<Ipv4Addr> = serving.map(|endpoint| endpoint.address).collect();
     let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !serving.contains(&leg.address.addr());
-    let sandboxes = state.sandboxes.values().map(|record| &record.sandbox);
+    let sandboxes = state.records().map(|record| &record.sandbox);
     let passed_over = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_passed_over));
     let doors = passed_over.flat_map(|sandbox| {
         let ipv6 = ports::published_ipv6_address(&sandbox.endpoints).map(IpAddr::from);
@@ -66,7 +72,12 @@ fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], linux: &m
 /// Connections to backends that are gone are refused then instead of hanging, and who sends over UDP, where nobody says goodbye,
 /// goes on to another backend as soon as his own gets nothing new. IPVS does so by itself, but has no part in those
 /// of IPv6, and of services that are left to rules.
-fn forget_lost_backends(node: &NodeRecord, linux: &mut Linux, has_new_rules: impl Fn(&Place) -> bool) {
+fn forget_lost_backends(
+    node: &NodeRecord,
+    linux: &mut Linux,
+    lost: Option<&[&OverlayEndpoint]>,
+    is_changed: impl Fn(&Place) -> bool,
+) {
     let ruled = node.intent.services.iter().filter(|service| {
         is_for_rules(service.balance, service.idle_seconds, service.ports.iter().map(|port| port.protocol))
     });
@@ -74,14 +85,22 @@ fn forget_lost_backends(node: &NodeRecord, linux: &mut Linux, has_new_rules: imp
     let is_ours_in_ipv4 = |network: &OverlayIntent| node.backend == Backend::Nftables || ruled.contains(&network.id);
     let is_ours = |network: &OverlayIntent| is_ours_in_ipv4(network) || network.ipv6_subnet.is_some();
     let balanced = |network: &&OverlayIntent| {
-        network.lb_address.is_some() && is_ours(network) && has_new_rules(&plan::balancer_place(network))
+        network.lb_address.is_some() && is_ours(network) && is_changed(&plan::balancer_place(network))
     };
     for network in node.intent.networks.iter().filter(balanced) {
+        let here = |lost: &[&OverlayEndpoint]| -> Vec<Ipv4Addr> {
+            lost.iter().filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.address).collect()
+        };
+        let only = match lost.map(here).as_deref() {
+            Some([]) => continue,
+            Some([only]) if network.ipv6_subnet.is_none() => Some(*only),
+            _ => None,
+        };
         let present = node.intent.endpoints_on(&network.id).iter().filter(|endpoint| endpoint.is_there());
         let present: BTreeMap<Ipv4Addr, bool> =
             present.map(|endpoint| (endpoint.address, endpoint.service.is_none() || endpoint.serving)).collect();
         let has_ipv4 = is_ours_in_ipv4(network);
-        linux.forget(&plan::balancer_place(network), |connection| {
+        linux.forget_of(&plan::balancer_place(network), only, |connection| {
             let backend = match connection.answered_by {
                 IpAddr::V4(backend) => Some(backend).filter(|_| has_ipv4),
                 IpAddr::V6(backend) => network.ipv6_subnet.and_then(|subnet| ipv6::ipv4_beside(subnet, backend)),

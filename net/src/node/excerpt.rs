@@ -81,10 +81,11 @@ impl Excerpt {
         plan
     }
 
-    /// Whether somebody who may have connections is gone, or gets nothing new.
-    pub(crate) fn loses_endpoints(&self) -> bool {
-        let both = self.before.node.as_ref().zip(self.after.node.as_ref());
-        both.is_none_or(|(before, after)| before.intent.loses_endpoints(&after.intent))
+    /// The backends that may have connections and are gone, or get nothing new.
+    pub(crate) fn lost_endpoints(&self) -> Vec<&OverlayEndpoint> {
+        let both = self.before.node.iter().zip(&self.after.node);
+        let lost = both.flat_map(|(before, after)| before.intent.lost_endpoints(&after.intent));
+        lost.filter(|endpoint| endpoint.service.is_some()).collect()
     }
 }
 
@@ -107,7 +108,10 @@ fn of_other_containers<'a>(
     intent: &'a NodeIntent,
 ) -> impl Iterator<Item = &'a OverlayEndpoint> {
     let only_in = |one: &'a State, other: &'a State| {
-        one.sandboxes.iter().filter(|(id, record)| other.sandboxes.get(*id) != Some(*record)).map(|(_, record)| record)
+        one.sandboxes
+            .iter()
+            .filter(|(id, record)| other.sandboxes.get(*id) != Some(*record))
+            .map(|(_, record)| &**record)
     };
     let legs = only_in(before, after).chain(only_in(after, before)).flat_map(|record| &record.sandbox.endpoints);
     legs.filter_map(|leg| intent.endpoint(&leg.network, leg.address.addr()))

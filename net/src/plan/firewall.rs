@@ -69,7 +69,7 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
         maps[0].elements.push((ruleset::link_key(&bridge_name(network)), Value::None));
     }
     let mesh = mesh_entry(state, family);
-    let has_near = mesh.is_some() && state.sandboxes.values().any(|record| mesh::leg(state, record).is_some());
+    let has_near = mesh.is_some() && state.records().any(|record| mesh::leg(state, record).is_some());
     let node = state.node.as_ref().filter(|_| has_near);
     let residents = node.and_then(|node| Some(Residents::with_tasks_here(&node.intent, &node.ingress()?.id)));
     let near = residents.map(|residents| near::near(state, &residents, family)).unwrap_or_default();
@@ -149,7 +149,7 @@ fn port_maps(state: &State, family: Family, mesh: Option<IpAddr>, near: &[Near<'
     };
     let mut any = Map::new(PORTS, &[Key::Protocol, Key::Port], data);
     let mut one = Map::new(ADDRESS_PORTS, &[address, Key::Protocol, Key::Port], data);
-    for record in state.sandboxes.values().filter(|record| !record.closed) {
+    for record in state.records().filter(|record| !record.closed) {
         let address = match family {
             Family::Ipv4 => ports::published_address(&record.sandbox).map(IpAddr::from),
             Family::Ipv6 => ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
@@ -193,7 +193,7 @@ fn open_ports(state: &State, networks: &[&NetworkDefinition], family: Family) ->
         });
         keys.collect::<Vec<_>>()
     };
-    let keys = state.sandboxes.values().filter(|record| !record.closed).flat_map(of_record);
+    let keys = state.records().filter(|record| !record.closed).flat_map(of_record);
     (!open.is_empty()).then(|| guard::set(OPEN, &[address, Key::Protocol, Key::Port], keys))
 }
 
@@ -219,7 +219,7 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, near: &[Near<'_>], any: &mut Map,
 /// Ports of the routing mesh that containers have on every address of this node, and so get what is meant for services.
 pub(crate) fn displaced(state: &State) -> Vec<DisplacedPort> {
     let services = state.node.iter().flat_map(|node| &node.intent.services);
-    let holders: Vec<&SandboxRecord> = state.sandboxes.values().filter(|it| !it.sandbox.ports.is_empty()).collect();
+    let holders: Vec<&SandboxRecord> = state.records().filter(|it| !it.sandbox.ports.is_empty()).collect();
     let mut displaced = Vec::new();
     for (service, port) in services.flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
         let holder = holders.iter().find(|record| {

@@ -87,7 +87,7 @@ fn legs(state: &State, network: &NetworkId) -> Vec<Resident> {
         let port = |leg: &Endpoint| names::veth(record.intent.id.as_str(), leg.network.as_str());
         legs.map(|leg| Resident::new(Some(port(leg)), leg.mac, leg.addresses())).collect::<Vec<_>>()
     };
-    state.sandboxes.values().flat_map(of).collect()
+    state.records().flat_map(of).collect()
 }
 
 /// The host's rules; none while nobody is on its bridges.

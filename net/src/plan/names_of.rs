@@ -18,7 +18,7 @@ pub(crate) fn local(state: &State, network: &NetworkDefinition) -> RecordFile {
         return file;
     }
     file.subnets = subnets(network);
-    for record in state.sandboxes.values() {
+    for record in state.records() {
         for leg in record.sandbox.endpoints.iter().filter(|leg| leg.network == network.id) {
             for name in std::iter::once(&record.intent.name).chain(&leg.aliases) {
                 leg.addresses().for_each(|address| file.add(name, address));

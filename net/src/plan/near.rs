@@ -33,7 +33,7 @@ pub(super) fn near<'a>(state: &'a State, residents: &Residents<'a>, family: Fami
         return Vec::new();
     };
     let on_mesh = |record: &'a SandboxRecord| Some((mesh::leg(state, record)?.address.addr(), record));
-    let here: BTreeMap<Ipv4Addr, &SandboxRecord> = state.sandboxes.values().filter_map(on_mesh).collect();
+    let here: BTreeMap<Ipv4Addr, &SandboxRecord> = state.records().filter_map(on_mesh).collect();
     if here.is_empty() || !ingress.keeps_source {
         return Vec::new();
     }

@@ -19,7 +19,7 @@ use crate::{ipv6, names, xfrm};
 pub(crate) fn node(state: &State, present: &BTreeSet<SandboxId>, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
     plan.space(&Place::Host).sealing = Some(sealing(state.node.as_deref()));
     add_overlays(state, |_| true, plan, scope);
-    for record in state.sandboxes.values().filter(|record| present.contains(&record.intent.id)) {
+    for record in state.records().filter(|record| present.contains(&record.intent.id)) {
         if record.sandbox.endpoints.iter().all(|leg| !leg.overlay || state.overlay(&leg.network).is_ok()) {
             sandbox(state, record, plan, scope)?;
             // Others are made once, at connect: the container may have changed its own since.

@@ -154,7 +154,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
             sandbox.ports.extend(choices.some(port));
         }
         sandbox.validate().unwrap();
-        let previous = before.and_then(|state| state.sandboxes.get(&sandbox.id));
+        let previous = before.and_then(|state| state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
         let resolved = resolve::resolve(&state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous).unwrap();
         let record = SandboxRecord {
             version: state::VERSION,
@@ -163,7 +163,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
             closed: false,
             alone: false,
         };
-        state.sandboxes.insert(record.intent.id.clone(), record);
+        state.sandboxes.insert(record.intent.id.clone(), record.into());
     }
     state
 }

@@ -178,7 +178,7 @@ pub(crate) fn leg_mtu(state: &State, network: &NetworkDefinition) -> u32 {
 
 /// MTU of a local network's bridge, from which this machine sends: each container there has to take it.
 pub(crate) fn bridge_mtu(state: &State, network: &NetworkDefinition) -> u32 {
-    let legs = state.sandboxes.values().flat_map(|record| &record.sandbox.endpoints);
+    let legs = state.records().flat_map(|record| &record.sandbox.endpoints);
     let least = || legs.filter(|leg| leg.network == network.id).map(|leg| leg.mtu).min();
     network.mtu.or_else(least).unwrap_or(DEFAULT_MTU)
 }

@@ -265,7 +265,7 @@ fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer
     let there = task("ingress", [10, 0, 0, 5], THERE, true);
     record_of(&mut state).intent.endpoints.push(there);
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
-    state.sandboxes.insert(record.intent.id.clone(), record);
+    state.sandboxes.insert(record.intent.id.clone(), record.into());
     let mesh = Place::Named("ingress_sbox".to_owned());
     let balanced = |state: &State| choices(planned(state).places[&mesh].firewall.clone());
     assert_eq!(choices(host_firewall(&state)), [[172, 18, 0, 3, 0, 80, 0, 0], [172, 18, 0, 2, 0x1f, 0x90, 0, 0]]);
@@ -328,7 +328,7 @@ fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
     intent.endpoints[0].address = Some(Ipv4Addr::new(10, 7, 0, 4));
     let record = resolved(&state, &intent);
     assert_eq!(record.sandbox.endpoints[0].address.to_string(), "10.7.0.4/24");
-    state.sandboxes.insert(record.intent.id.clone(), record);
+    state.sandboxes.insert(record.intent.id.clone(), record.into());
     let plan = planned(&state);
     let space = |name: &str| &plan.places[&Place::Named(name.to_owned())];
     let way = |to: &str| Route { destination: to.parse().unwrap(), gateway: None, link: "eth0".to_owned() };
@@ -389,7 +389,7 @@ fn an_address_is_given_once() {
     let mut state = state_with(Backend::Nftables);
     let mut intent = sandbox_on(&[NetworkRef::Local(network_id("one"))]);
     let first = resolved(&state, &intent);
-    state.sandboxes.insert(intent.id.clone(), first.clone());
+    state.sandboxes.insert(intent.id.clone(), first.clone().into());
     intent.id = SandboxId::new("decaf000decaf000").unwrap();
     assert_eq!(resolved(&state, &intent).sandbox.endpoints[0].address.to_string(), "172.17.0.3/16");
     intent.endpoints[0].address = Some(first.sandbox.endpoints[0].address.addr());

@@ -38,7 +38,6 @@ const LOST: i32 = 255;
 const MOMENT: Duration = Duration::from_secs(60);
 
 /// The containers of a node as they were found.
-#[derive(Default)]
 pub(crate) struct Found {
     /// Without their networks.
     pub(crate) containers: Vec<ContainerSummary>,
@@ -59,11 +58,11 @@ impl Runtime {
     /// Every container, after healing those that need it. Of one that is sound, each file is read at most once, and not at all
     /// where another process has done so since it changed.
     pub(crate) fn look_at_all(&self) -> Result<Found> {
-        let mut found = Found::default();
         let (ids, boot) = (self.ids()?, skep_common::procfs::boot_id());
+        let mut found = Found { containers: Vec::with_capacity(ids.len()), minded: BTreeSet::new() };
         let (known, left) = (&self.known.containers, self.roots().known());
         let is_first = known.take_over(&left);
-        let kept = known.get_each(ids.iter().map(|id| self.paths(id).directory), |of| self.read(of));
+        let kept = known.get_each(&self.roots().containers(), &ids, |of| self.read(of));
         for (id, kept) in ids.iter().zip(kept) {
             let Some(kept) = kept.ok().filter(|kept| self.is_sound(id, kept, &boot)) else {
                 found.containers.extend(self.load_healed(id));

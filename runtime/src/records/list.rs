@@ -10,7 +10,6 @@ use skep_net::{BoundPort, Sandbox};
 
 use crate::error::{DisplayChain, Result};
 use crate::files;
-use crate::lifecycle::heal::Found;
 use crate::records::config::{ContainerRecord, MountPoint, NetworkMode};
 use crate::records::state::{ContainerState, Watched};
 use crate::runtime::Runtime;
@@ -40,7 +39,9 @@ pub struct ContainerSummary {
     pub network: NetworkMode,
     /// Names of its networks.
     pub networks: Vec<String>,
-    /// Its networks, while it runs.
+    /// Whether it is to have ports on this machine.
+    pub publishes: bool,
+    /// Its networks, while it runs; of [`Runtime::list`] only if it publishes ports.
     pub sandbox: Option<Arc<Sandbox>>,
     /// Its mounts.
     pub mounts: Vec<MountPoint>,
@@ -87,7 +88,7 @@ impl Serialize for Kept {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let it = &self.summary;
         let origin = (&it.id, &it.name, &it.image, &it.image_id, &it.command, it.created);
-        let more = (&it.exposed, &it.labels, &it.network, &it.networks, &it.mounts);
+        let more = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts);
         (origin, more, &it.state, self.auto_remove, self.shim.mark()).serialize(serializer)
     }
 }
@@ -96,7 +97,7 @@ impl<'de> Deserialize<'de> for Kept {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (origin, more, state, auto_remove, mark) = Deserialize::deserialize(deserializer)?;
         let (id, name, image, image_id, command, created) = origin;
-        let (exposed, labels, network, networks, mounts) = more;
+        let (exposed, publishes, labels, network, networks, mounts) = more;
         let summary = ContainerSummary {
             id,
             name,
@@ -109,6 +110,7 @@ impl<'de> Deserialize<'de> for Kept {
             labels,
             network,
             networks,
+            publishes,
             sandbox: None,
             mounts,
         };
@@ -122,12 +124,19 @@ impl Runtime {
     /// # Errors
     /// The state cannot be read.
     pub fn list(&self, all: bool) -> Result<Vec<ContainerSummary>> {
-        let found = self.look_with_networks()?;
-        if let Err(error) = self.sweep_around(&found) {
-            tracing::warn!(error = %DisplayChain(&error), "not everything was healed");
+        let mut summaries = self.summaries(all)?;
+        for container in summaries.iter_mut().filter(|it| it.publishes && it.state.status.is_active()) {
+            container.sandbox = self.sandbox(&container.id).map(Arc::new);
         }
-        let mut summaries = found.containers;
-        summaries.retain(|container| all || container.state.status.is_active());
+        Ok(summaries)
+    }
+
+    /// As [`Self::list`], with the networks of each: to read them takes as long as all else.
+    ///
+    /// # Errors
+    /// The state cannot be read.
+    pub fn list_with_networks(&self, all: bool) -> Result<Vec<ContainerSummary>> {
+        let mut summaries = self.summaries(all)?;
         // One by one where one of them is damaged.
         let one_by_one = |_| summaries.iter().filter_map(|found| self.sandbox(&found.id)).map(Arc::new).collect();
         let sandboxes: Vec<Arc<Sandbox>> = self.net().sandboxes().unwrap_or_else(one_by_one);
@@ -136,20 +145,18 @@ impl Runtime {
         for container in summaries.iter_mut().filter(|container| container.state.status.is_active()) {
             container.sandbox = sandboxes.get(container.id.as_str()).map(|sandbox| Arc::clone(sandbox));
         }
-        summaries.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
         Ok(summaries)
     }
 
-    /// Their networks are read meanwhile, which the net keeps; that fails below, if it does.
-    fn look_with_networks(&self) -> Result<Found> {
-        if !self.known.containers.is_empty() {
-            return self.look_at_all();
+    fn summaries(&self, all: bool) -> Result<Vec<ContainerSummary>> {
+        let found = self.look_at_all()?;
+        if let Err(error) = self.sweep_around(&found) {
+            tracing::warn!(error = %DisplayChain(&error), "not everything was healed");
         }
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().name("networks".to_owned());
-            let _ = thread.spawn_scoped(scope, || self.net().sandboxes().map(drop));
-            self.look_at_all()
-        })
+        let mut summaries = found.containers;
+        summaries.retain(|container| all || container.state.status.is_active());
+        summaries.sort_unstable_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
+        Ok(summaries)
     }
 
     fn sandbox(&self, id: &str) -> Option<Sandbox> {
@@ -162,6 +169,7 @@ pub(crate) fn summary(record: &ContainerRecord, state: ContainerState) -> Contai
     ContainerSummary {
         command: command_line(record.resolved.entrypoint.iter().chain(&record.resolved.cmd)),
         networks: record.network_names(),
+        publishes: !record.resolved.ports.is_empty(),
         sandbox: None,
         network: record.config.network.clone(),
         mounts: record.mounts.clone(),

@@ -60,6 +60,7 @@ pub(super) async fn list(State(node): State<Node>, version: Version, Query(asked
         all: asked.all.0,
         limit: limit.filter(|limit| *limit > 0),
         size: asked.size.0,
+        brief: false,
         filters: filters(Some(&asked.filters))?,
     };
     let told = aside(move || {

@@ -54,6 +54,8 @@ pub struct ListContainers {
     pub limit: Option<usize>,
     /// With the bytes that each has written, and those of all its files.
     pub size: bool,
+    /// Without their networks, but for published ports.
+    pub brief: bool,
     /// What has to hold for them.
     pub filters: Filters,
 }
@@ -67,11 +69,14 @@ impl Engine {
     pub fn list_containers(&self, request: &ListContainers) -> Result<Vec<Summary>> {
         let runtime = self.runtime()?;
         let wanted = Wanted::read(&runtime, request)?;
-        let mut containers: Vec<ContainerSummary> =
-            runtime.list(true)?.into_iter().filter(|container| wanted.has(container)).collect();
+        let mut containers = match request.brief && request.filters.values("network").is_empty() {
+            true => runtime.list(true)?,
+            false => runtime.list_with_networks(true)?,
+        };
+        containers.retain(|container| wanted.has(container));
         containers.truncate(request.limit.unwrap_or(usize::MAX));
         let now = Timestamp::now();
-        Ok(containers.into_iter().map(|container| summary(&runtime, container, now, request.size)).collect())
+        Ok(containers.into_iter().map(|container| summary(&runtime, container, now, request)).collect())
     }
 }
 
@@ -216,12 +221,8 @@ pub(super) fn sizes(runtime: &Runtime, id: &str, image_id: &str) -> (i64, i64) {
     (signed(written), signed(written.saturating_add(of_image)))
 }
 
-fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, size: bool) -> Summary {
-    let (size_rw, size_root_fs) = size.then(|| sizes(runtime, &container.id, &container.image_id)).unzip();
-    let mut networks: Named<_> = container.networks.iter().map(|name| (name.clone(), Default::default())).collect();
-    for (name, leg) in container.sandbox.iter().flat_map(|sandbox| legs(&container.id, sandbox)) {
-        networks.set(&name, leg);
-    }
+fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, request: &ListContainers) -> Summary {
+    let (size_rw, size_root_fs) = request.size.then(|| sizes(runtime, &container.id, &container.image_id)).unzip();
     Summary {
         names: vec![format!("/{}", container.name)],
         created: container.created.as_second(),
@@ -231,7 +232,7 @@ fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, size:
         state: container.state.status.as_str().to_owned(),
         status: status_text(&container.state, now),
         host_config: SummaryHost { network_mode: network_mode(&container) },
-        network_settings: SummaryNetworks { networks },
+        network_settings: if request.brief { SummaryNetworks::default() } else { networks(&container) },
         mounts: container.mounts.iter().map(|point| mount_point(point, &runtime.volumes())).collect(),
         health: container.state.health.map(|health| SummaryHealth {
             status: health.status.as_str().to_owned(),
@@ -244,6 +245,14 @@ fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, size:
         command: container.command,
         labels: container.labels,
     }
+}
+
+fn networks(container: &ContainerSummary) -> SummaryNetworks {
+    let mut networks: Named<_> = container.networks.iter().map(|name| (name.clone(), Default::default())).collect();
+    for (name, leg) in container.sandbox.iter().flat_map(|sandbox| legs(&container.id, sandbox)) {
+        networks.set(&name, leg);
+    }
+    SummaryNetworks { networks }
 }
 
 fn network_mode(container: &ContainerSummary) -> String {

@@ -63,7 +63,7 @@ fn list(node: &Node, kind: Kind) -> Result<Vec<String>> {
     let engine = node.engine();
     Ok(match kind {
         Kind::Container(states) => {
-            let mut request = ListContainers { all: true, ..ListContainers::default() };
+            let mut request = ListContainers { all: true, brief: true, ..ListContainers::default() };
             for state in states {
                 request.filters.add("status", *state);
             }

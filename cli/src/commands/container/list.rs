@@ -10,9 +10,20 @@ use skep_image::Platform;
 use crate::args::container::List as Flags;
 use crate::commands::container::port::published_at;
 use crate::context::Node;
-use crate::format::human;
-use crate::format::output::List;
+use crate::format::output::{self, Column, List};
+use crate::format::{human, table};
 use crate::parse::filter;
+
+/// Of the plain table.
+const COLUMNS: [Column; 7] = [
+    ("CONTAINER ID", "ID"),
+    ("IMAGE", "Image"),
+    ("COMMAND", "Command"),
+    ("CREATED", "RunningFor"),
+    ("STATUS", "Status"),
+    ("PORTS", "Ports"),
+    ("NAMES", "Names"),
+];
 
 /// `ps`
 pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
@@ -22,20 +33,28 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     };
     // Whoever asks for it by a template need not ask twice.
     let size = args.size || args.list.format.as_ref().is_some_and(|format| format.contains(".Size"));
-    let request = ListContainers { all: args.all, limit, size, filters: filter::all(&args.list.filter) };
+    let brief = args.list.format.is_none();
+    let request = ListContainers { all: args.all, limit, size, brief, filters: filter::all(&args.list.filter) };
     let containers = node.engine().list_containers(&request)?;
     let now = Timestamp::now();
-    let row = if args.size || args.list.format.is_some() { row } else { short_row };
-    let rows = containers.iter().map(|container| row(container, now, args.no_trunc)).collect();
-    let mut columns = vec![
-        ("CONTAINER ID", "ID"),
-        ("IMAGE", "Image"),
-        ("COMMAND", "Command"),
-        ("CREATED", "RunningFor"),
-        ("STATUS", "Status"),
-        ("PORTS", "Ports"),
-        ("NAMES", "Names"),
-    ];
+    let rows = containers.iter();
+    if brief && args.list.quiet {
+        output::print(&rows.map(|container| id(container, args.no_trunc) + "\n").collect::<String>())?;
+    } else if brief && !size {
+        // Nobody asks for a field by its name.
+        let header = COLUMNS.map(|(title, _)| title.to_owned());
+        let rows = std::iter::once(header).chain(rows.map(|container| cells(container, now, args.no_trunc)));
+        output::print(&table::aligned(&rows.map(Vec::from).collect::<Vec<_>>()))?;
+    } else {
+        print(rows.map(|container| row(container, now, args.no_trunc)).collect(), args)?;
+    }
+    // The process ends: to free them piece by piece takes as long as to print them.
+    std::mem::forget(containers);
+    Ok(0)
+}
+
+fn print(rows: Vec<Value>, args: &Flags) -> Result<()> {
+    let mut columns = COLUMNS.to_vec();
     if args.size {
         columns.push(("SIZE", "Size"));
     }
@@ -49,24 +68,25 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
         ("NETWORKS", "Networks"),
     ];
     let list = List { columns: &columns, more: &more, rows };
-    list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
-    // The process ends: to free them piece by piece takes as long as to print them.
-    std::mem::forget((containers, list));
-    Ok(0)
+    list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))
 }
 
-/// A container with what the plain table shows.
-fn short_row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value {
+fn id(container: &Summary, no_trunc: bool) -> String {
+    if no_trunc { &container.id } else { human::short_id(&container.id) }.to_owned()
+}
+
+/// What is in the [`COLUMNS`] of a container.
+fn cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMNS.len()] {
     let names: Vec<&str> = container.names.iter().map(|name| name.trim_start_matches('/')).collect();
-    json!({
-        "ID": if no_trunc { &container.id } else { human::short_id(&container.id) },
-        "Image": image(&container.image, no_trunc),
-        "Command": human::quote(&cut(&container.command, 20, no_trunc)),
-        "RunningFor": human::ago(created(container), now),
-        "Status": container.status,
-        "Ports": ports(&container.ports),
-        "Names": names.join(","),
-    })
+    [
+        id(container, no_trunc),
+        image(&container.image, no_trunc),
+        human::quote(&cut(&container.command, 20, no_trunc)),
+        human::ago(created(container), now),
+        container.status.clone(),
+        ports(&container.ports),
+        names.join(","),
+    ]
 }
 
 /// A container with what templates may ask of it.
@@ -74,7 +94,7 @@ pub(crate) fn row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value 
     let labels: Vec<String> = container.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mounts: Vec<String> = container.mounts.iter().map(|mount| cut(mount_name(mount), 15, no_trunc)).collect();
     let networks: Vec<&str> = container.network_settings.networks.names().collect();
-    let mut row = short_row(container, now, no_trunc);
+    let mut row: Value = COLUMNS.map(|(_, field)| field).into_iter().zip(cells(container, now, no_trunc)).collect();
     for (field, value) in [
         ("CreatedAt", json!(human::local_time(created(container)))),
         ("State", json!(container.state)),

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::fs;
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::fs::File;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use nix::fcntl::{AT_FDCWD, AtFlags};
+use nix::sys::stat::fstatat;
 use nix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -32,14 +33,12 @@ struct Stamp {
 }
 
 impl Stamp {
-    fn of(path: &Path) -> io::Result<Self> {
-        let found = fs::metadata(path)?;
-        let changed = (found.ctime(), found.ctime_nsec());
-        Ok(Self { device: found.dev(), inode: found.ino(), changed })
-    }
-
-    fn is_settled(&self) -> bool {
-        self.is_settled_at(now())
+    /// `None` unless the next change would make it another. To be taken before the directory is read: what comes in between is
+    /// read again.
+    fn of(parent: impl AsFd, path: &Path) -> Option<Self> {
+        let found = fstatat(parent, path, AtFlags::empty()).ok()?;
+        let stamp = Self { device: found.st_dev, inode: found.st_ino, changed: (found.st_ctime, found.st_ctime_nsec) };
+        stamp.is_settled_at(now()).then_some(stamp)
     }
 
     fn is_settled_at(&self, now: Duration) -> bool {
@@ -67,11 +66,11 @@ type Known<T> = HashMap<OsString, (Stamp, Arc<T>, bool)>;
 type Left<T> = (String, Duration, Vec<(String, u64, u64, (i64, i64), T)>);
 
 /// With a number that is changed where what is kept has another form within a release.
-const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " 1");
+const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " 2");
 
 /// What was read from directories, each of which is read again only when a file of it has come, gone or been replaced.
 ///
-/// What writes into a file that stays is not seen.
+/// What writes into a file that stays is not seen. A file that is replaced as a whole may take the place of a directory.
 #[derive(Debug)]
 pub struct Cache<T> {
     known: Mutex<Known<T>>,
@@ -84,11 +83,6 @@ impl<T> Default for Cache<T> {
 }
 
 impl<T> Cache<T> {
-    /// Whether nothing is kept.
-    pub fn is_empty(&self) -> bool {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
-    }
-
     /// Goes on from what another process has [left](Self::leave) in a file, if nothing is kept yet: tells whether that was so.
     pub fn take_over(&self, file: &Path) -> bool
     where
@@ -135,7 +129,7 @@ impl<T> Cache<T> {
     pub fn get<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before = std::mem::take(&mut *known);
-        look(&mut before, &mut known, directory.to_owned(), &read)
+        look(&mut before, &mut known, directory.to_owned(), Stamp::of(AT_FDCWD, directory), &read)
     }
 
     /// What `read` gives for a directory, one of those that are asked for. What is kept of one that is gone makes room for another
@@ -149,19 +143,23 @@ impl<T> Cache<T> {
         if before.is_empty() && known.len() == known.capacity() {
             known.retain(|directory, _| Path::new(directory).exists());
         }
-        look(&mut before, &mut known, directory.to_owned(), &read)
+        look(&mut before, &mut known, directory.to_owned(), Stamp::of(AT_FDCWD, directory), &read)
     }
 
-    /// What `read` gives for each of these directories, which have to be all that are asked for.
+    /// What `read` gives for each of these directories in `parent`, which have to be all that are asked for.
     pub fn get_each<E>(
         &self,
-        directories: impl IntoIterator<Item = PathBuf>,
+        parent: &Path,
+        names: &[String],
         read: impl Fn(&Path) -> Result<T, E>,
     ) -> Vec<Result<Arc<T>, E>> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before = std::mem::take(&mut *known);
         known.reserve(before.len());
-        directories.into_iter().map(|directory| look(&mut before, &mut known, directory, &read)).collect()
+        // To find a name in it takes half as long as to walk the whole path.
+        let opened = File::open(parent).ok();
+        let stamp = |name: &String| Stamp::of(opened.as_ref()?, name.as_ref());
+        names.iter().map(|name| look(&mut before, &mut known, parent.join(name), stamp(name), &read)).collect()
     }
 }
 
@@ -170,10 +168,9 @@ fn look<T, E>(
     before: &mut Known<T>,
     known: &mut Known<T>,
     directory: PathBuf,
+    stamp: Option<Stamp>,
     read: &impl Fn(&Path) -> Result<T, E>,
 ) -> Result<Arc<T>, E> {
-    // Before it is read: what comes in between is read again.
-    let stamp = Stamp::of(&directory).ok().filter(Stamp::is_settled);
     let same = before.remove(directory.as_os_str()).filter(|(read, ..)| Some(*read) == stamp);
     let (value, is_left) = match same {
         Some((_, value, is_left)) => (value, is_left),
@@ -194,7 +191,8 @@ mod tests {
     #[test]
     fn values_are_what_the_files_hold() {
         let root = tempfile::tempdir().unwrap();
-        let directories = ["a", "b"].map(|name| root.path().join(name));
+        let names = ["a", "b"].map(str::to_owned);
+        let directories = names.clone().map(|name| root.path().join(name));
         let path = |number: usize| directories[number % 2].join(format!("{number}.json"));
         directories.iter().for_each(|directory| std::fs::create_dir(directory).unwrap());
         let (cache, file) = (Cache::<Vec<u32>>::default(), root.path().join("left.json"));
@@ -209,11 +207,11 @@ mod tests {
                 std::thread::sleep(SETTLED * 2);
             }
             let one = cache.get_one_of_many(&directories[number % 2], load_all::<u32>).unwrap();
-            let found = cache.get_each(directories.clone(), load_all::<u32>);
+            let found = cache.get_each(root.path(), &names, load_all::<u32>);
             assert_eq!(one, *found[number % 2].as_ref().unwrap());
             let next = Cache::default();
             assert!(next.take_over(&file));
-            let taken_over = next.get_each(directories.clone(), load_all::<u32>);
+            let taken_over = next.get_each(root.path(), &names, load_all::<u32>);
             next.leave(&file);
             for (directory, values) in directories.iter().cycle().zip(found.into_iter().chain(taken_over)) {
                 assert_eq!(*values.unwrap(), load_all::<u32>(directory).unwrap());
