@@ -1,9 +1,9 @@
 //! Debian's `docker-registry` on an address of the lab, and pushing images to it.
 
 use std::fs;
-use std::net::SocketAddr;
-use std::path::Path;
-use std::process::{Child, Stdio};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -11,6 +11,7 @@ use anyhow::{Context, Result, bail};
 use crate::http;
 use crate::images::Image;
 use crate::namespace::Namespace;
+use crate::program::run;
 use crate::wait::try_until;
 
 /// A running registry.
@@ -18,6 +19,7 @@ pub struct Registry {
     /// Where it listens, inside the lab's switch.
     pub address: SocketAddr,
     namespace: Namespace,
+    directory: PathBuf,
     process: Child,
 }
 
@@ -27,6 +29,39 @@ impl Registry {
     /// # Errors
     /// When `docker-registry` is missing or does not answer.
     pub fn start(namespace: &Namespace, directory: &Path, address: SocketAddr) -> Result<Self> {
+        let registry = Self::spawn(namespace, directory, address, "")?;
+        registry.wait_for(move || http::get(address, "/v2/").map(drop))?;
+        Ok(registry)
+    }
+
+    /// Starts another one with the same images, which speaks TLS on `port` as people's registries do. Nobody vouches for it.
+    ///
+    /// # Errors
+    /// When `openssl` is missing, or the registry does not listen.
+    pub fn with_tls(&self, port: u16) -> Result<Self> {
+        let [key, certificate] = ["key.pem", "certificate.pem"].map(|name| self.directory.join(name));
+        let mut make = Command::new("openssl");
+        make.args([
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-subj",
+            "/CN=lab",
+        ]);
+        run(make.arg("-keyout").arg(&key).arg("-out").arg(&certificate))?.success()?;
+        let tls = format!("  tls:\n    key: {}\n    certificate: {}\n", key.display(), certificate.display());
+        let address = SocketAddr::new(self.address.ip(), port);
+        let registry = Self::spawn(&self.namespace, &self.directory, address, &tls)?;
+        registry.wait_for(move || Ok(TcpStream::connect(address).map(drop)?))?;
+        Ok(registry)
+    }
+
+    /// `more` are lines below `http` of its configuration.
+    fn spawn(namespace: &Namespace, directory: &Path, address: SocketAddr, more: &str) -> Result<Self> {
         fs::create_dir_all(directory)?;
         let config = directory.join("config.yml");
         fs::write(
@@ -34,11 +69,11 @@ impl Registry {
             format!(
                 "version: 0.1\nlog:\n  level: error\n  accesslog:\n    disabled: true\nstorage:\n  \
                  filesystem:\n    rootdirectory: {}\n  delete:\n    enabled: true\nhttp:\n  addr: {address}\n  \
-                 secret: lab\n",
+                 secret: lab\n{more}",
                 directory.join("data").display()
             ),
         )?;
-        let log = fs::File::create(directory.join("log"))?;
+        let log = fs::File::options().create(true).append(true).open(directory.join("log"))?;
         let mut command = namespace.command();
         command.args(["docker-registry", "serve"]).arg(&config);
         let process = command
@@ -47,17 +82,12 @@ impl Registry {
             .stderr(log)
             .spawn()
             .context("cannot start docker-registry: run `make deps`")?;
-        let registry = Self { address, namespace: namespace.clone(), process };
-        registry.wait_ready()?;
-        Ok(registry)
+        Ok(Self { address, namespace: namespace.clone(), directory: directory.to_owned(), process })
     }
 
-    fn wait_ready(&self) -> Result<()> {
-        let address = self.address;
-        try_until(Duration::from_secs(20), &mut || {
-            self.namespace.inside(move || http::get(address, "/v2/")).map_err(|error| format!("{error:#}"))
-        })
-        .map_err(|reason| anyhow::anyhow!("docker-registry does not answer: {reason}"))?;
+    fn wait_for(&self, answer: impl Fn() -> Result<()> + Copy + Send + 'static) -> Result<()> {
+        try_until(Duration::from_secs(20), &mut || self.namespace.inside(answer).map_err(|error| format!("{error:#}")))
+            .map_err(|reason| anyhow::anyhow!("docker-registry does not answer: {reason}"))?;
         Ok(())
     }
 

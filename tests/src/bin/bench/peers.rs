@@ -13,8 +13,9 @@ const MIB: usize = 280;
 const LAYERS: usize = 4;
 /// One on each node.
 const SERVICES: [&str; 2] = ["first", "second"];
-/// How fast the registry's link is, in megabits a second: as fast as this machine, a data centre's, an office's.
-const LINKS: [Option<u32>; 3] = [None, Some(1000), Some(250)];
+/// Whether the registry speaks TLS, as nodes always do, and how fast its link is, in megabits a second: as fast as this machine,
+/// a data centre's, an office's.
+const REGISTRIES: [(bool, Option<u32>); 4] = [(false, None), (true, None), (true, Some(1000)), (true, Some(250))];
 /// Longer than anybody takes.
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -24,15 +25,17 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     swarm::form(&lab, 1);
     lab.push(&files::image("shared", MIB, LAYERS)?)?;
     let manager = contender::skep(&lab);
-    for (service, node) in SERVICES.into_iter().zip(&lab.nodes) {
-        let place = format!("node.hostname=={}", node.name);
-        let words = ["service", "create", "-d", "-q", "--stop-grace-period", "0s", "--replicas", "0"];
-        timed(&mut manager.command(&[&words[..], &["--name", service, "--constraint", &place, "shared"]].concat()))?;
-    }
+    let with_tls = lab.registry.with_tls(lab.registry.address.port() + 1)?;
     println!(
         "\na task with an image of {MIB} MiB that another node has, beside one from the registry; at most 0.8 is promised"
     );
-    for link in LINKS {
+    for (has_tls, link) in REGISTRIES {
+        let image = format!("{}/library/shared", if has_tls { with_tls.address } else { lab.registry.address });
+        for (service, node) in SERVICES.into_iter().zip(&lab.nodes) {
+            let place = format!("node.hostname=={}", node.name);
+            let words = ["service", "create", "-d", "-q", "--stop-grace-period", "0s", "--replicas", "0"];
+            timed(&mut manager.command(&[&words[..], &["--name", service, "--constraint", &place, &image]].concat()))?;
+        }
         // What the switch itself sends, and not what it passes on between nodes.
         if let Some(rate) = link {
             let words = ["tc", "qdisc", "replace", "dev", "br0", "root", "tbf", "burst", "1mb", "latency", "50ms"];
@@ -40,7 +43,9 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         }
         let [registry, peer] = times(&lab, &manager, rounds)?;
         let place = link.map_or_else(|| "on the same machine".to_owned(), |rate| format!("behind {rate} Mbit/s"));
-        println!("{peer:.0} ms, {:.2} of the {registry:.0} ms with a registry {place}", peer / registry);
+        let spoken = if has_tls { "over TLS" } else { "without TLS" };
+        println!("{peer:.0} ms, {:.2} of the {registry:.0} ms with a registry {place}, {spoken}", peer / registry);
+        timed(&mut manager.command(&[&["service", "rm"], &SERVICES[..]].concat()))?;
     }
     Ok(())
 }

@@ -1,11 +1,13 @@
 //! What is promised of services and of the agent: how soon tasks run beside docker's, and how much memory an agent takes.
 
+use std::fs::File;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use rustix::fs::{Advice, fadvise};
 use skep_tests::program::run;
-use skep_tests::{Lab, Node, swarm};
+use skep_tests::{Lab, Node, skep, swarm};
 
 use crate::contender::{self, Contender};
 use crate::measure::{Promise, Table, anonymous, pss, side_by_side, timed};
@@ -80,6 +82,11 @@ fn live(contender: &Contender, image: &str, table: &mut Table) -> Result<()> {
 
 /// Three managers, first with nothing to do.
 fn memory() -> Result<()> {
+    // As after a boot. A file that has just been written is in memory in pieces of megabytes, and a kernel from 6.18 on counts all
+    // of a piece for whoever touches it.
+    let program = File::open(skep::binary()?)?;
+    program.sync_all()?;
+    fadvise(&program, 0, None, Advice::DontNeed)?;
     let lab = Lab::new(3)?;
     swarm::form(&lab, 3);
     // An agent that has just begun is not idle. Once a minute it gives back what it does not need: this is half way between two
