@@ -113,7 +113,7 @@ impl Net {
     /// Does what concerns the machine's own network, or the one in its place.
     pub(crate) fn at_home<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         match &self.uplink {
-            Some(uplink) => uplink.inside(work)?,
+            Some(uplink) => outside_of_event_loops(|| uplink.inside(work))?,
             None => outside_of_event_loops(work),
         }
     }

@@ -1,8 +1,8 @@
 //! Network namespaces as files: made, entered and removed.
 //!
 //! Used by apply (making, removing), by the netlink sockets, and by shims that need a socket in
-//! their container's namespace. Invariant: a namespace is entered by a thread that ends with the
-//! work, so no thread of a caller ever changes its namespace.
+//! their container's namespace. Invariant: when a call returns, the caller's thread is in the namespace that it
+//! was in.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,7 +17,10 @@ use crate::error::{Error, Result};
 /// `NSFS_MAGIC` of linux/magic.h.
 const NSFS_MAGIC: i64 = 0x6e73_6673;
 
-/// Runs `work` inside the network namespace at `path`, on a thread of its own.
+/// The network namespace of the thread that looks.
+const OWN: &str = "/proc/thread-self/ns/net";
+
+/// Runs `work` inside the network namespace at `path`.
 ///
 /// Sockets opened by `work` stay in that namespace, wherever they are used afterwards.
 ///
@@ -29,7 +32,7 @@ pub fn in_namespace<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Re
     if !is_namespace(path).map_err(failed)? {
         return Err(failed(io::Error::from_raw_os_error(nix::libc::EINVAL)));
     }
-    on_thread(path, move || {
+    elsewhere(path, move || {
         nix::sched::setns(&file, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
         Ok(work())
     })
@@ -63,10 +66,9 @@ pub(crate) fn create(path: &Path) -> Result<bool> {
     }
     // A file without a mount is what a kill between these two lines leaves; it is mounted over.
     create_file(path).map_err(failed)?;
-    on_thread(path, move || {
+    elsewhere(path, move || {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
-        let own = Path::new("/proc/thread-self/ns/net");
-        mount(Some(own), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(|errno| failed(errno.into()))
+        mount(Some(OWN), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(|errno| failed(errno.into()))
     })?;
     Ok(true)
 }
@@ -138,10 +140,66 @@ fn is_namespace(path: &Path) -> io::Result<bool> {
     Ok(kind.0 == NSFS_MAGIC)
 }
 
-fn on_thread<T: Send>(path: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+/// Brings the thread back to a namespace when it is dropped.
+struct WayBack(File);
+
+impl WayBack {
+    /// To where the thread is now; `None` if it may leave that but not enter it, as an ordinary user the machine's.
+    fn try_out() -> Option<Self> {
+        let own = File::open(OWN).ok()?;
+        nix::sched::setns(&own, CloneFlags::CLONE_NEWNET).ok()?;
+        Some(Self(own))
+    }
+}
+
+impl Drop for WayBack {
+    fn drop(&mut self) {
+        if let Err(errno) = nix::sched::setns(&self.0, CloneFlags::CLONE_NEWNET) {
+            tracing::error!(%errno, "no way back to this program's network namespace");
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "it would go on to take a container's network for the host's"
+            )]
+            std::process::abort();
+        }
+    }
+}
+
+/// Runs work that leaves the thread in another namespace. To hand it to a new thread and to be woken by that takes longer than
+/// most of it, so that is for who cannot come back.
+fn elsewhere<T: Send>(path: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    if let Some(_back) = WayBack::try_out() {
+        return work();
+    }
     let stranded = || Error::NamespaceThread { path: path.to_owned() };
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name("skep-netns".to_owned()).spawn_scoped(scope, work);
         thread.map_err(|_| stranded())?.join().map_err(|_| stranded())?
     })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn who_has_been_elsewhere_is_back_whatever_has_happened_there() {
+        let here = || fs::metadata(OWN).unwrap().ino();
+        let before = here();
+        let leave = || nix::sched::unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        let there = elsewhere(Path::new(OWN), || {
+            leave();
+            Ok(here())
+        });
+        assert_ne!(there.unwrap(), before);
+        assert_eq!(here(), before);
+        let failed: Result<()> = elsewhere(Path::new(OWN), || {
+            leave();
+            Err(Error::NamespaceThread { path: OWN.into() })
+        });
+        assert!(failed.is_err() && here() == before);
+    }
 }

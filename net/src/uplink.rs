@@ -209,7 +209,7 @@ impl Uplink {
 
     /// The route is the last thing that each program makes.
     fn leads_out(&self) -> Result<bool> {
-        let routes = netns::in_namespace(&self.namespace, observe::host_destinations)??;
+        let routes = netns::outside_of_event_loops(|| self.inside(observe::host_destinations))??;
         Ok(routes.iter().any(|route| route.prefix_len() == 0))
     }
 }

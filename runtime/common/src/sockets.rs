@@ -59,7 +59,7 @@ pub fn listened_ports(protocol: PortProtocol) -> BTreeSet<u16> {
         PortProtocol::Sctp => return BTreeSet::new(),
     };
     let mut ports = BTreeSet::new();
-    for file in files.iter().filter_map(|name| File::open(format!("/proc/self/net/{name}")).ok()) {
+    for file in files.iter().filter_map(|name| File::open(format!("/proc/thread-self/net/{name}")).ok()) {
         let lines = BufReader::new(file).lines().map_while(Result::ok).skip(1);
         // Of TCP, who listens comes first: a busy machine's connections are not read.
         let sockets = lines.filter_map(|line| parse_line(&line));
