@@ -45,6 +45,19 @@ impl Runtime {
     /// [`Error::Image`] when there is no such image (pull it first), [`Error::NameConflict`], and
     /// everything that is wrong with the configuration. Nothing is left behind then.
     pub fn create(&self, config: &ContainerConfig) -> Result<Created> {
+        self.make(config, false)
+    }
+
+    /// As [`Self::create`], for who starts it next. That waits for the disk on behalf of both: a power cut in between leaves no
+    /// container, or one that is said to have ended.
+    ///
+    /// # Errors
+    /// As [`Self::create`].
+    pub fn create_for_start(&self, config: &ContainerConfig) -> Result<Created> {
+        self.make(config, true)
+    }
+
+    fn make(&self, config: &ContainerConfig, starts: bool) -> Result<Created> {
         let mut config = config.clone();
         network::normalise(&mut config);
         // It stays where it was made, whatever cgroup later commands are told of.
@@ -73,7 +86,7 @@ impl Runtime {
                 resolved,
                 mounts: Vec::new(),
             };
-            self.fill(record, &image).map(|()| name)
+            self.fill(record, &image, starts).map(|()| name)
         });
         match made {
             Ok(name) => {
@@ -103,7 +116,7 @@ impl Runtime {
         Err(Error::InvalidName(String::new()))
     }
 
-    fn fill(&self, record: ContainerRecord, image: &Image) -> Result<()> {
+    fn fill(&self, record: ContainerRecord, image: &Image, starts: bool) -> Result<()> {
         let mut points = self.wanted_mounts(&record.config)?;
         add_volumes(&image.config, &mut points)?;
         // Until the record is there: from then on the images are in use.
@@ -119,7 +132,7 @@ impl Runtime {
         let outcome = points
             .iter_mut()
             .try_for_each(|point| self.provide(point, image, &mut anonymous))
-            .and_then(|()| self.enter(ContainerRecord { mounts: points, ..record }));
+            .and_then(|()| self.enter(ContainerRecord { mounts: points, ..record }, starts));
         if outcome.is_err() {
             anonymous.iter().for_each(|name| self.volumes().discard(name));
         }
@@ -127,7 +140,7 @@ impl Runtime {
     }
 
     /// Puts a container on disk; from the last step on, it is there.
-    fn enter(&self, mut record: ContainerRecord) -> Result<()> {
+    fn enter(&self, mut record: ContainerRecord, starts: bool) -> Result<()> {
         let paths = self.paths(&record.id);
         files::make_directory(&paths.upper())?;
         files::make_directory(&paths.work())?;
@@ -138,8 +151,8 @@ impl Runtime {
         }
         // Held until the record is there: from then on its ids are in use.
         let _ids = self.take_ids(&mut record)?;
-        let (of_state, of_record) = match record.config.auto_remove {
-            // After a power cut it only has to be known as one that is removed.
+        let (of_state, of_record) = match record.config.auto_remove || starts {
+            // After a power cut it only has to be known as one that is removed, or was being started.
             true => (Durability::Volatile, Durability::Whole),
             // The state is in the directory that the record makes durable.
             false => (Durability::Whole, Durability::Durable),

@@ -183,7 +183,7 @@ pub(super) fn container(project: &Project, key: &str, which: Which, present: &Pr
         networking_config: Some(NetworkingConfig { endpoints_config: Some(endpoints) }),
         ..CreateRequest::default()
     };
-    Ok(CreateContainer { name, platform: service.platform.clone(), binds_writable_below: false, body })
+    Ok(CreateContainer { name, platform: service.platform.clone(), body, ..CreateContainer::default() })
 }
 
 fn labels(project: &Project, key: &str, service: &Service, which: Which) -> BTreeMap<String, String> {

@@ -21,6 +21,8 @@ pub struct CreateContainer {
     pub platform: Option<String>,
     /// What is mounted below directories of the host may be written to where these may only be read, as docker had it.
     pub binds_writable_below: bool,
+    /// It is started next, and need not survive a power cut before that.
+    pub starts: bool,
     /// The rest.
     pub body: CreateRequest,
 }
@@ -81,7 +83,10 @@ impl Engine {
         if !overlays.is_empty() {
             return Ok(Begun::OnOverlays(Box::new(Unfinished { runtime, read, overlays })));
         }
-        let created = runtime.create(&read.config)?;
+        let created = match request.starts {
+            true => runtime.create_for_start(&read.config)?,
+            false => runtime.create(&read.config)?,
+        };
         Ok(Begun::Made(CreateResponse { id: created.id, warnings: read.warnings }))
     }
 

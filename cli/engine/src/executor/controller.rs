@@ -140,7 +140,7 @@ impl Controller for TaskController {
             }
             machine.making(|| {
                 let config = container::config(&task, &hostname(), |network| machine.assigned(network))?;
-                let created = machine.runtime.create(&config).map_err(of_runtime)?;
+                let created = machine.runtime.create_for_start(&config).map_err(of_runtime)?;
                 tracing::debug!(container.id = %created.id, "created");
                 machine.note_container(&task, Some(created.id));
                 Ok(())

@@ -30,7 +30,7 @@ pub(crate) fn run(node: &Node, args: Run) -> Result<i32> {
         return Err(Failure { message: "the input device is not a TTY".to_owned(), code: 1 }.into());
     }
     let streams = streams(&args.create, detach);
-    let result = made(node, &args.create, &args.words, streams).and_then(|made| match detach {
+    let result = made(node, &args.create, &args.words, streams, true).and_then(|made| match detach {
         true => in_background(node, &made),
         false => in_foreground(node, &made, &args, streams),
     });
@@ -40,7 +40,8 @@ pub(crate) fn run(node: &Node, args: Run) -> Result<i32> {
 /// `create`
 pub(crate) fn create(node: &Node, args: Create) -> Result<i32> {
     let streams = streams(&args.create, false);
-    let made = made(node, &args.create, &args.words, streams).map_err(|error| failure::of_run("create", &error))?;
+    let made =
+        made(node, &args.create, &args.words, streams, false).map_err(|error| failure::of_run("create", &error))?;
     output::line(&made.id)?;
     Ok(0)
 }
@@ -65,14 +66,14 @@ struct Made {
     leases: Vec<Lease>,
 }
 
-/// The container, made, with its image pulled if it has to be.
-fn made(node: &Node, flags: &ContainerFlags, words: &[String], streams: Attach) -> Result<Made> {
+/// The container, made, with its image pulled if it has to be; for who `starts` it next, or does not.
+fn made(node: &Node, flags: &ContainerFlags, words: &[String], streams: Attach, starts: bool) -> Result<Made> {
     flags.content_trust.warn();
     flags.kernel_memory.warn();
     let policy = PullPolicy::read(&flags.pull)?;
     let (engine, runtime) = (node.engine(), node.runtime()?);
     let size = flags.tty.then(terminal::size).flatten();
-    let request = request::from_flags(flags, words, streams, size)?;
+    let request = CreateContainer { starts, ..request::from_flags(flags, words, streams, size)? };
     engine.check_container(&request)?;
     if let Some(path) = &flags.cidfile
         && Path::new(path).exists()
