@@ -89,9 +89,10 @@ pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> 
     to_end(tokio::runtime::Builder::new_multi_thread().worker_threads(2), future)
 }
 
-/// As [`block_on`], for what never keeps this thread from its connections: it starts no others for them.
+/// As [`block_on`], for what does one thing after the other: no thread is started for its connections, or for its looks at
+/// files.
 pub(crate) fn block_on_here<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
-    to_end(&mut tokio::runtime::Builder::new_current_thread(), future)
+    skep_common::alone::alone(|| to_end(&mut tokio::runtime::Builder::new_current_thread(), future))
 }
 
 /// Runs the agent to its end, on all of the machine's processors.

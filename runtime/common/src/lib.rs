@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
+pub mod alone;
 mod architecture;
 pub mod at_once;
 pub mod dbus;
