@@ -350,7 +350,8 @@ fn another_vxlan_port_and_another_mtu() {
     });
     let seen = capture.finish().unwrap();
     assert!(seen.contains("VXLAN") && seen.contains(&format!("> {}.7789", two.address)), "{seen}");
-    assert!(!seen.contains(".4789"), "{seen}");
+    // The colon ends a destination; the port that a packet comes from is any, 47890 say.
+    assert!(!seen.contains(".4789:"), "{seen}");
     one.skep(&["service", "rm", "node1", "node2"]).ok();
 }
 
