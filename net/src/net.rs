@@ -38,6 +38,11 @@ use crate::store::{NetworkDefinition, NetworkStore};
 use crate::uplink::{self, Uplink};
 use crate::{apply, firewalld, names, netns, observe, plan, ports, resolve};
 
+/// How often a connection that its program has closed asks for its peer's last word (see the kernel's ip-sysctl). It holds its
+/// namespace and thereby the links meanwhile, by default for a hundred seconds, and a bridge has 1,023 ports. A program that ends
+/// right after it has hung up leaves one, as the peer delays that word by longer than it takes to remove the addresses.
+const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
+
 /// The networks of one machine (or of one of the nodes on it).
 #[derive(Debug, Clone)]
 pub struct Net {
@@ -469,6 +474,8 @@ impl Net {
         // Its routes and rules go with it. Its addresses may soon be another's, who must be the only one to answer.
         if let Some(space) = observed.places.get_mut(&own) {
             let Space { addresses, links, .. } = std::mem::take(space);
+            let values = [(ORPHAN_RETRIES.to_owned(), "1".to_owned())].into();
+            ops.push(Op::SetSysctls { place: own.clone(), values });
             let remove = |(link, address)| Op::RemoveAddress { place: own.clone(), link, address };
             ops.extend(addresses.into_iter().map(remove));
             // The others have an outer end.

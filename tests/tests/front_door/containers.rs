@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{Read, Write};
 use std::process::Command;
 use std::time::Duration;
 
@@ -546,6 +547,29 @@ fn networks_ports_and_names() {
     node.skep(&["network", "rm", "mine"]).ok();
     assert!(swarm::fetch(node, node, 8080, "/").is_err(), "the port outlives its container");
     nothing_left(node);
+}
+
+#[test]
+fn a_connection_that_was_not_seen_off_keeps_no_link() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    // It never reads, so what is sent to it stays with the sender.
+    let server = node.namespace.inside(|| Ok(std::net::TcpListener::bind("0.0.0.0:7000")?)).unwrap();
+    sh(node, &[], &format!("timeout 1 nc {} 7000 < /dev/zero; true", node.address)).ok();
+    nothing_left(node);
+    // It answers and stays, so that its kernel takes its time to confirm the client's end.
+    let answering = node.namespace.inside(|| Ok(std::net::TcpListener::bind("0.0.0.0:7001")?)).unwrap();
+    let answering = std::thread::spawn(move || {
+        let (mut client, _) = answering.accept().unwrap();
+        assert_ne!(client.read(&mut [0; 1024]).unwrap(), 0);
+        client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").unwrap();
+        client
+    });
+    assert_eq!(sh(node, &[], &format!("wget -q -O - http://{}:7001/", node.address)).ok(), "ok");
+    let _client = answering.join().unwrap();
+    nothing_left(node);
+    server.set_nonblocking(true).unwrap();
+    assert!(server.accept().is_ok(), "nobody had come");
 }
 
 #[test]
