@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use connections::{forget, has_new_rules};
+use connections::{Stale, has_new_rules};
 pub(crate) use excerpt::Excerpt;
 use names::Names;
 use record::RecordFile;
@@ -99,6 +99,7 @@ struct Turn {
     record: Arc<NodeRecord>,
     linux: Linux,
     report: NodeReport,
+    stale: Option<Stale>,
 }
 
 impl Net {
@@ -159,10 +160,13 @@ impl Net {
                 self.begin_anew(is_first, &mut turn)?
             }
         };
-        let Turn { state, record, linux, report } = turn;
+        let Turn { state, record, mut linux, report, stale } = turn;
         let bridges = plan::bridges_in_use(&state);
         *self.applied() = Some(Applied { state, record, asked, ..applied });
         drop(lock);
+        if let Some(stale) = stale {
+            stale.forget(&mut linux);
+        }
         firewalld::let_through(&bridges);
         Ok(NodeReport { messages: linux.sent(), ..report })
     }
@@ -189,7 +193,7 @@ impl Net {
         let record = Arc::new(self.node_record(&state, before, intent, &mut linux)?);
         let state = State { node: Some(Arc::clone(&record)), ..state };
         let report = NodeReport { displaced: plan::displaced(&state), failures, ..NodeReport::default() };
-        Ok((Turn { state, record, linux, report }, asked))
+        Ok((Turn { state, record, linux, report, stale: None }, asked))
     }
 
     /// Goes on from what was applied last, all of which was looked at since `whole` if the same is wanted again. An error says that
@@ -209,7 +213,7 @@ impl Net {
         let excerpt = excerpt.and_then(|excerpt| Some((excerpt.operations()?, excerpt)));
         let excerpt = match excerpt {
             Some((ops, excerpt)) => {
-                amend(&mut applied.known, ops, &excerpt.lost_endpoints(), turn)?;
+                amend(&mut applied.known, ops, excerpt.lost_endpoints(), turn)?;
                 Some(excerpt)
             }
             None => {
@@ -279,7 +283,8 @@ impl Net {
         let unsettled = failed.keys().flat_map(|part| parts.places(part, &ops)).collect();
         report.failures.extend(failed.into_iter().map(|(part, error)| failure(part, error)));
         report.operations = ops.len();
-        forget(state, linux, None, |place| is_first || has_new_rules(&ops, place));
+        // At once: others than the agent repair, too, and would cut connections to backends that it has added meanwhile.
+        Stale::new(state, None, |place| is_first || has_new_rules(&ops, place)).forget(linux);
         self.let_through(state, linux);
         Ok(Known::new(plan, unsettled))
     }
@@ -287,7 +292,7 @@ impl Net {
     /// Makes what differs from what is known to be there. An error says that something else is there. What fails where that was
     /// just looked at only fails again, and is in the report.
     fn change(&self, applied: &mut Applied, turn: &mut Turn) -> Result<Known> {
-        let Turn { state, record, linux, report } = turn;
+        let Turn { state, record, linux, report, stale } = turn;
         let Known { plan, unsettled, .. } = std::mem::take(&mut applied.known);
         let plan = plan.map_or_else(|| self.desired(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
         let loses = applied.record.intent.lost_endpoints(&record.intent).next().is_some();
@@ -305,10 +310,9 @@ impl Net {
         let ops = diff::diff(&observed, &touched);
         let parts = Parts::new(state.node.as_ref().map(|node| &node.intent), &touched);
         let mut failed = apply::up_in_parts(linux, &ops, |op| parts.of(op));
-        // A busy balancer knows half a million connections, which are looked through. Where rules come late, what was lost
-        // is not known any more.
+        // Where rules come late, what was lost is not known any more.
         let loses = |place: &Place| loses || *place == Place::Host || unsettled.contains(place);
-        forget(state, linux, None, |place| has_new_rules(&ops, place) && loses(place));
+        *stale = Some(Stale::new(state, None, |place| has_new_rules(&ops, place) && loses(place)));
         let failing: Vec<BTreeSet<Place>> = failed.keys().map(|part| parts.places(part, &ops)).collect();
         if failing.iter().any(|places| places.is_disjoint(&unsettled))
             && let Some((_, error)) = failed.pop_first()
@@ -386,10 +390,10 @@ impl Net {
 }
 
 /// Carries out the operations of an excerpt; `lost` are the backends that go.
-fn amend(known: &mut Known, mut ops: Vec<Op>, lost: &[&OverlayEndpoint], turn: &mut Turn) -> Result<()> {
+fn amend(known: &mut Known, mut ops: Vec<Op>, lost: Vec<OverlayEndpoint>, turn: &mut Turn) -> Result<()> {
     known.amend(&mut ops);
     apply::up(&mut turn.linux, &ops)?;
-    forget(&turn.state, &mut turn.linux, Some(lost), |place| *place != Place::Host || has_new_rules(&ops, place));
+    turn.stale = Some(Stale::new(&turn.state, Some(lost), |place| *place != Place::Host || has_new_rules(&ops, place)));
     turn.report.operations = ops.len();
     Ok(())
 }

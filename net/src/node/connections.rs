@@ -26,23 +26,34 @@ pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
     })
 }
 
-/// Forgets connections that lead nowhere, in the places that are changed. `lost` are all backends that have gone or get nothing new since
-/// the last time, if that is known.
-pub(super) fn forget(
-    state: &State,
-    linux: &mut Linux,
-    lost: Option<&[&OverlayEndpoint]>,
-    is_changed: impl Fn(&Place) -> bool,
-) {
-    let Some(node) = &state.node else { return };
-    forget_lost_backends(node, linux, lost, &is_changed);
-    if node.ingress_gateway_address.is_some() && is_changed(&Place::Host) {
-        // Senders to ports that the mesh publishes over UDP are seen as new.
-        let published = node.intent.services.iter().flat_map(|service| &service.ports);
-        let udp = published.filter(|port| port.protocol == PortProtocol::Udp);
-        let udp: Vec<u16> = udp.map(|port| port.published).collect();
-        forget_untranslated(&udp, linux);
-        forget_senders(state, node, &udp, linux);
+/// Connections that may lead nowhere after a change. A busy machine tracks half a million, and the kernel looks through all of them
+/// for a tenth of a second: so this is kept until nobody waits for it who starts or ends a container.
+pub(super) struct Stale {
+    state: State,
+    /// All backends that have gone or get nothing new since the last time, if that is known.
+    lost: Option<Vec<OverlayEndpoint>>,
+    changed: BTreeSet<Place>,
+}
+
+impl Stale {
+    /// In the places that are changed.
+    pub(super) fn new(state: &State, lost: Option<Vec<OverlayEndpoint>>, is_changed: impl Fn(&Place) -> bool) -> Self {
+        let balancers = state.node.iter().flat_map(|node| &node.intent.networks).map(plan::balancer_place);
+        Self { state: state.clone(), lost, changed: balancers.chain([Place::Host]).filter(is_changed).collect() }
+    }
+
+    /// Has the kernel forget those that do.
+    pub(super) fn forget(self, linux: &mut Linux) {
+        let Some(node) = &self.state.node else { return };
+        forget_lost_backends(node, linux, self.lost.as_deref(), &self.changed);
+        if node.ingress_gateway_address.is_some() && self.changed.contains(&Place::Host) {
+            // Senders to ports that the mesh publishes over UDP are seen as new.
+            let published = node.intent.services.iter().flat_map(|service| &service.ports);
+            let udp = published.filter(|port| port.protocol == PortProtocol::Udp);
+            let udp: Vec<u16> = udp.map(|port| port.published).collect();
+            forget_untranslated(&udp, linux);
+            forget_senders(&self.state, node, &udp, linux);
+        }
     }
 }
 
@@ -75,8 +86,8 @@ fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], linux: &m
 fn forget_lost_backends(
     node: &NodeRecord,
     linux: &mut Linux,
-    lost: Option<&[&OverlayEndpoint]>,
-    is_changed: impl Fn(&Place) -> bool,
+    lost: Option<&[OverlayEndpoint]>,
+    changed: &BTreeSet<Place>,
 ) {
     let ruled = node.intent.services.iter().filter(|service| {
         is_for_rules(service.balance, service.idle_seconds, service.ports.iter().map(|port| port.protocol))
@@ -85,10 +96,10 @@ fn forget_lost_backends(
     let is_ours_in_ipv4 = |network: &OverlayIntent| node.backend == Backend::Nftables || ruled.contains(&network.id);
     let is_ours = |network: &OverlayIntent| is_ours_in_ipv4(network) || network.ipv6_subnet.is_some();
     let balanced = |network: &&OverlayIntent| {
-        network.lb_address.is_some() && is_ours(network) && is_changed(&plan::balancer_place(network))
+        network.lb_address.is_some() && is_ours(network) && changed.contains(&plan::balancer_place(network))
     };
     for network in node.intent.networks.iter().filter(balanced) {
-        let here = |lost: &[&OverlayEndpoint]| -> Vec<Ipv4Addr> {
+        let here = |lost: &[OverlayEndpoint]| -> Vec<Ipv4Addr> {
             lost.iter().filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.address).collect()
         };
         let only = match lost.map(here).as_deref() {

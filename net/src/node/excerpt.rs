@@ -82,10 +82,10 @@ impl Excerpt {
     }
 
     /// The backends that may have connections and are gone, or get nothing new.
-    pub(crate) fn lost_endpoints(&self) -> Vec<&OverlayEndpoint> {
+    pub(crate) fn lost_endpoints(&self) -> Vec<OverlayEndpoint> {
         let both = self.before.node.iter().zip(&self.after.node);
         let lost = both.flat_map(|(before, after)| before.intent.lost_endpoints(&after.intent));
-        lost.filter(|endpoint| endpoint.service.is_some()).collect()
+        lost.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
     }
 }
 
