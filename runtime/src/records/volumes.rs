@@ -5,6 +5,7 @@
 //!                                  that uses some is being recorded
 //! ROOT/volumes/.copy.lock          held while files are copied for a volume that is to be
 //! ROOT/volumes/.copy/              that volume, until it is whole
+//! ROOT/volumes/.gone-<id>/         a volume whose files are being removed
 //! ROOT/volumes/<name>/volume.json
 //! ROOT/volumes/<name>/_data/
 //! ```
@@ -30,6 +31,9 @@ use crate::kernel::{KernelError, copy_tree, quota, selinux};
 use crate::records::config::{self, MountType};
 use crate::records::volume_options::{Source, own_size};
 use crate::runtime::Runtime;
+
+/// How the name of a directory begins that was a volume.
+const GONE: &str = ".gone-";
 
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -201,9 +205,28 @@ impl Volumes {
         files::remove_tree(&self.runtime.roots().volumes_in_use().join(name))?;
         let directory = self.directory().join(name);
         quota::release(&directory, &self.data(name));
-        files::remove_tree(&directory)?;
+        // Else who is killed might leave files without their record. A full disk may have no room for another name.
+        let gone = self.directory().join(format!("{GONE}{}", names::random_id()));
+        files::remove_tree(if fs::rename(&directory, &gone).is_ok() { &gone } else { &directory })?;
         self.runtime.journal().volume("destroy", name);
         Ok(())
+    }
+
+    /// Removes what is left of those who were killed while they made or removed a volume. The caller holds the lock.
+    fn sweep(&self) {
+        for entry in fs::read_dir(self.directory()).into_iter().flatten().flatten() {
+            let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            // A name that somebody has chosen will be asked for again, and files are not ours to remove.
+            let is_unmade = || {
+                let is_empty = fs::read_dir(self.data(&name)).map_or(true, |mut files| files.next().is_none());
+                names::is_id(&name) && matches!(self.load(&name), Ok(None)) && is_empty
+            };
+            if (name.starts_with(GONE) || is_unmade())
+                && let Err(error) = files::remove_tree(&path)
+            {
+                tracing::warn!(path = %path.display(), %error, "left behind");
+            }
+        }
     }
 
     /// Removes volumes no container uses: those with made-up names, or all. Returns what was removed.
@@ -212,6 +235,7 @@ impl Volumes {
     /// The directory cannot be read, or a volume cannot be removed.
     pub fn prune(&self, wanted: impl Fn(&Volume) -> bool) -> Result<Vec<Volume>> {
         let _lock = self.lock()?;
+        self.sweep();
         let mut removed = Vec::new();
         for volume in self.list()? {
             if wanted(&volume) && self.users(&volume.name)?.is_empty() {
@@ -398,6 +422,23 @@ mod tests {
         fs::write(&file, "honey").unwrap();
         volumes.create(Some("comb"), &BTreeMap::new(), &BTreeMap::new()).unwrap_err();
         assert_eq!(fs::read_to_string(&file).unwrap(), "honey");
+    }
+
+    #[test]
+    fn a_prune_takes_what_killed_commands_have_left_and_no_files_of_others() {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = volumes_below(directory.path());
+        let [unmade, filled, gone] = [names::random_id(), names::random_id(), format!("{GONE}1")];
+        let whole = volumes.create(None, &BTreeMap::new(), &BTreeMap::new()).unwrap().name;
+        for name in [&unmade, &filled, &gone] {
+            fs::create_dir_all(volumes.data(name)).unwrap();
+        }
+        for name in [&filled, &gone] {
+            fs::write(volumes.data(name).join("file"), "honey").unwrap();
+        }
+        assert_eq!(volumes.prune(|_| false).unwrap(), []);
+        let is_there = [unmade, filled, gone, whole].map(|name| volumes.directory().join(name).exists());
+        assert_eq!(is_there, [false, true, false, true]);
     }
 
     #[test]
