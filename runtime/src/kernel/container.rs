@@ -368,6 +368,9 @@ impl Init {
         self.cgroup_namespace.enter().map_err(|error| setup_error("cannot enter a cgroup namespace", error))?;
         inside::mount_all(&self.inside)?;
         inherited::set_oom_score(self.plan.oom_score_adj)?;
+        if self.plan.forgets_starter {
+            inherited::forget_dump_filter();
+        }
         if self.plan.terminal {
             let open = || -> io::Result<OwnedFd> {
                 let (master, slave) = pty::open_pair(self.plan.terminal_size)?;

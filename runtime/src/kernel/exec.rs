@@ -300,6 +300,9 @@ fn join_and_run(
     run_on(after)?;
     // Here /proc is the host's still.
     inherited::set_oom_score(plan.oom_score_adj)?;
+    if plan.forgets_starter {
+        inherited::forget_dump_filter();
+    }
     lastmile::raise_limits(plan)?;
     // Moving into another mount namespace is refused to a process that shares this with others.
     unshare(CloneFlags::CLONE_FS).map_err(|error| setup_error("unshare", error))?;

@@ -38,6 +38,12 @@ const LIMITS: [(Resource, u64, u64); 15] = [
 /// Bytes of memory for each signal that may be pending: the kernel's own measure (`set_max_threads` in its kernel/fork.c).
 const BYTES_PER_SIGNAL: u64 = 256 << 10;
 
+/// By so many nanoseconds a timer may be late: the first process's (`init_task` in the kernel's init/init_task.c).
+const TIMER_SLACK: libc::c_ulong = 50_000;
+
+/// What a core dump holds unless somebody has said otherwise, see core(5).
+const DUMPED: &str = "0x33";
+
 /// Takes a process of ours that outlives the command away from whoever typed that: it has a name of its own, and neither his
 /// directory nor his streams, nor what he had open without meaning to hand it on, as a pipe that its reader waits for the end of,
 /// or a lock. Only `kept` stays open: see [`sys::close_all_but`].
@@ -75,6 +81,8 @@ pub(super) fn forget() -> Result<(), ProcessError> {
     schedule::set_io_priority(0, 0).ok();
     schedule::set_all_processors().ok();
     schedule::set_personality(0).ok();
+    nix::sys::prctl::set_timerslack(TIMER_SLACK).ok();
+    nix::sys::prctl::set_thp_disable(false).ok();
     match schedule::join_new_keyring(None) {
         // The kernel has no keys, or whoever runs us as a container keeps them from us.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) => Ok(()),
@@ -89,6 +97,11 @@ fn limit(resource: Resource, soft: u64, hard: u64) {
         let hard = hard.min(own);
         setrlimit(resource, soft.min(hard), hard).ok();
     }
+}
+
+/// Has a program's core dumps hold what is usual; in a /proc that can be trusted. A kernel without them has no such file.
+pub(super) fn forget_dump_filter() {
+    std::fs::write("/proc/self/coredump_filter", DUMPED).ok();
 }
 
 /// Sets the out-of-memory score of this process, in a /proc that can be trusted; 0 unless another is asked for.

@@ -108,11 +108,12 @@ fn kernel_paths_are_masked_and_read_only(lab: &Lab) {
 
 fn nothing_of_the_caller_leaks_in(lab: &Lab) {
     let script = "ls /proc/$$/fd; env | sort; pwd; id -G; ulimit -Sn; cat /proc/self/oom_score_adj; \
+                  cat /proc/self/timerslack_ns /proc/self/coredump_filter; \
                   cut -d ' ' -f 19 /proc/self/stat; ionice -p $$ | grep -c idle; grep Cpus_allowed_list /proc/self/status";
     let own = fs::read_to_string("/proc/self/status").unwrap();
     let processors = own.lines().find(|line| line.starts_with("Cpus_allowed_list")).unwrap();
     let expected = "0\n1\n2\nHOME=/root\nPATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n\
-                    PWD=/\nSHLVL=1\n/\n0\n1024\n0\n0\n0\n";
+                    PWD=/\nSHLVL=1\n/\n0\n1024\n0\n50000\n00000033\n0\n0\n";
     let expected = format!("{expected}{processors}");
     let running = sleeper(lab);
     assert_eq!(lab.script(script).text(), expected);

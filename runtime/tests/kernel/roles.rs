@@ -206,6 +206,8 @@ fn become_odd() {
     let mut processors = CpuSet::new();
     processors.set(0).unwrap();
     sched_setaffinity(Pid::from_raw(0), &processors).unwrap();
+    nix::sys::prctl::set_timerslack(9999).unwrap();
+    std::fs::write("/proc/self/coredump_filter", "1").unwrap();
     fs::write("/proc/self/oom_score_adj", "500").unwrap();
     fs::write("/proc/self/autogroup", "7").ok();
     sys::stand_back();
