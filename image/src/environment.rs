@@ -57,6 +57,13 @@ impl Environment {
         Some(directory.join("config.json"))
     }
 
+    /// Whether its variables name a file of credentials that is not there, as before the first login.
+    #[must_use]
+    pub fn names_missing_credentials(&self) -> bool {
+        let of_docker = || self.docker_config.as_ref().and_then(|_| self.docker_config_file());
+        self.registry_auth_file.clone().or_else(of_docker).is_some_and(|path| !path.exists())
+    }
+
     /// Where a user has his own of what is in `/etc/containers`, if the environment says where.
     pub(crate) fn containers_directory(&self) -> Option<PathBuf> {
         let config = self.config_directory.clone().or_else(|| Some(self.home.as_ref()?.join(".config")))?;

@@ -193,7 +193,8 @@ fn images_are_built_with_buildah() {
 
     let with_buildah = |words: &[&str]| {
         let mut command = node.command(words);
-        let output = command.env("PATH", WITH_BUILDAH).output().unwrap();
+        // Nobody has logged in there yet.
+        let output = command.env("PATH", WITH_BUILDAH).env("DOCKER_CONFIG", &context).output().unwrap();
         let errors = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{errors}");
         String::from_utf8(output.stdout).unwrap()

@@ -135,6 +135,9 @@ impl Engine {
         request: &BuildImage,
         streams: BuildStreams,
     ) -> Result<ImageId> {
+        if let Some(logins) = &request.logins {
+            fs::write(place.logins(), logins).map_err(Error::file("write", &place.logins()))?;
+        }
         if !request.pull {
             bases(request).iter().try_for_each(|name| place.bring(runtime, name, request))?;
         }
@@ -250,7 +253,15 @@ impl Place {
     fn buildah(&self) -> Command {
         let mut command = self.cache.buildah();
         command.arg("--registries-conf-dir").arg(self.directory.join("registries"));
+        if self.logins().exists() {
+            command.env("REGISTRY_AUTH_FILE", self.logins());
+        }
         command
+    }
+
+    /// Where the credentials of the request are, if it has any.
+    fn logins(&self) -> PathBuf {
+        self.directory.join("auth.json")
     }
 
     /// Hands an image that is here to buildah.
@@ -284,11 +295,6 @@ impl Place {
         command.args(arguments(request)?).arg("--iidfile").arg(&id);
         if let Some(program) = &request.runtime {
             command.args(self.steps.made_by(program, &self.directory)?);
-        }
-        if let Some(logins) = &request.logins {
-            let path = self.directory.join("auth.json");
-            fs::write(&path, logins).map_err(Error::file("write", &path))?;
-            command.arg("--authfile").arg(path);
         }
         command.arg("--").arg(&request.context);
         command.stdin(streams.input).stdout(streams.output).stderr(streams.errors);

@@ -140,7 +140,10 @@ fn with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildIma
     for (name, values) in [("secret", &args.secret), ("ssh", &args.ssh)] {
         request.options.extend(values.iter().map(|value| (name.to_owned(), value.clone())));
     }
-    request.logins = request.logins_kept_elsewhere(&CredentialFiles::for_environment(&context::environment()))?;
+    let environment = context::environment();
+    // buildah would do nothing at all without the file.
+    let none = environment.names_missing_credentials().then(|| "{}".to_owned());
+    request.logins = request.logins_kept_elsewhere(&CredentialFiles::for_environment(&environment))?.or(none);
     let output = if request.quiet { Stdio::null() } else { Stdio::inherit() };
     let streams = BuildStreams { input: Stdio::inherit(), output, errors: Stdio::inherit(), wanted: None };
     Ok(node.engine().build_image(&request, streams)?)
