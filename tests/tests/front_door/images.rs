@@ -137,6 +137,13 @@ fn an_image_is_for_the_platform_that_its_index_says() {
     assert_eq!(run("linux/s390x", "missing").ok(), "listed");
     assert_eq!(run("linux/s390x", "never").ok(), "listed");
     run("linux/mips64", "never").fails_saying(125, &["does not match the specified platform (linux/mips64)"]);
+    let warned = |image: &str, platform: &str| {
+        let said = node.skep(&["pull", "-q", "--platform", platform, image]);
+        assert_eq!(said.code, 0, "{said}");
+        said.stderr.contains("does not match the specified platform")
+    };
+    assert!(!warned("busybox:listed", "linux/s390x"));
+    assert!(warned("busybox:1.28.3", "linux/s390x"));
     node.skep(&["rmi", "busybox:listed"]).ok();
 }
 

@@ -22,6 +22,10 @@ pub(crate) fn run(node: &Node, args: &Pull) -> Result<i32> {
         output::line("Using default tag: latest")?;
     }
     let pulled = told(node, &reference, &platform, args.quiet)?;
+    // Of a single manifest there was nothing to choose.
+    if let Some(Err(other)) = args.platform.as_ref().map(|_| node.engine().inspect_image(&args.image, &platform)) {
+        eprintln!("WARNING: {other}");
+    }
     if !args.quiet {
         output::line(words::pulled(&reference.familiar(), pulled.up_to_date))?;
     }
