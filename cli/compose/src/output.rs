@@ -52,6 +52,16 @@ pub(crate) fn whole(project: &Project, tree: &Node) -> Result<Value> {
     Ok(Value::Object(top))
 }
 
+/// Has no `$` taken for the beginning of a variable's name. In keys none is.
+pub(crate) fn escape(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = text.replace('$', "$$"),
+        Value::Array(list) => list.iter_mut().for_each(escape),
+        Value::Object(fields) => fields.values_mut().for_each(escape),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
 pub(crate) fn yaml(whole: &Value) -> Result<String> {
     yaml_serde::to_string(whole).map_err(|error| Error::new(error.to_string()))
 }

@@ -39,6 +39,8 @@ pub struct Project {
     pub configs: BTreeMap<String, Blob>,
     environment: Environment,
     tree: Node,
+    /// Variables' names are left in its texts.
+    is_raw: bool,
 }
 
 /// Where what a secret or a config holds comes from.
@@ -90,6 +92,7 @@ impl Project {
             configs,
             environment,
             tree,
+            is_raw: request.is_raw,
         };
         let words = "models are not supported: run one as a service";
         if let Some(model) = models.keys().next() {
@@ -178,7 +181,7 @@ impl Project {
     /// # Errors
     /// It cannot be written as YAML.
     pub fn to_yaml(&self) -> Result<String> {
-        output::yaml(&output::whole(self, &self.tree)?)
+        output::yaml(&self.whole()?)
     }
 
     /// The same as JSON.
@@ -186,7 +189,16 @@ impl Project {
     /// # Errors
     /// It cannot be written as JSON.
     pub fn to_json(&self) -> Result<String> {
-        Ok(format!("{:#}\n", output::whole(self, &self.tree)?))
+        Ok(format!("{:#}\n", self.whole()?))
+    }
+
+    /// What is read as the same project again.
+    fn whole(&self) -> Result<serde_json::Value> {
+        let mut whole = output::whole(self, &self.tree)?;
+        if !self.is_raw {
+            output::escape(&mut whole);
+        }
+        Ok(whole)
     }
 
     fn needs(&self) -> BTreeMap<&str, Vec<&str>> {

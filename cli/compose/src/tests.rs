@@ -295,7 +295,7 @@ fn a_project_is_called_as_its_file_or_directory_says() {
 #[test]
 fn what_config_prints_is_the_same_project() {
     let text = web(
-        "command: [\"\", a]\nports: [\"80:80\"]\nenvironment: {EMPTY: \"\"}\ndepends_on: {db: {condition: service_started, required: false}}\n\
+        "command: [\"\", a]\nports: [\"80:80\"]\nenvironment: {EMPTY: \"\", HASH: $$2y$$word}\ndepends_on: {db: {condition: service_started, required: false}}\n\
                     volumes: [\"data:/data\"]\ncpus: 0.5\ninit: false",
     );
     let first = project(&format!("{text}volumes: {{data: }}\nnetworks: {{default: {{internal: true}}}}\n"));
@@ -307,6 +307,8 @@ fn what_config_prints_is_the_same_project() {
         "{yaml}"
     );
     assert!(yaml.starts_with("name: p\nservices:\n  web:\n"), "{yaml}");
+    let raw = loaded(&[("/p/compose.yaml", &web("user: $WHO$$"))], |request| request.is_raw = true).unwrap().project;
+    assert!(raw.to_yaml().unwrap().contains("user: $WHO$$\n"));
 }
 
 /// Nothing that the specification has is unknown, or lost when a project is printed.
