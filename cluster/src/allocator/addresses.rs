@@ -155,6 +155,22 @@ impl Spaces {
         Ok(format!("{wanted}/{}", part.subnet.prefix_len()))
     }
 
+    /// The same for a service, which may also have the auxiliary address that bears its name.
+    ///
+    /// # Errors
+    /// As [`Spaces::take_this`].
+    pub(crate) fn take_for_service(&mut self, network: &str, address: &str, service: &str) -> Result<String, String> {
+        let is_it = |other: &String| parse(other) == parse(address);
+        let mut pools = self.networks.get(network).into_iter().flat_map(|network| &network.ipam);
+        let is_reserved = pools.any(|pool| pool.reserved.get(service).is_some_and(is_it));
+        // One of the same name may still be on its way out.
+        let mut given = self.view.services().values().flat_map(|service| service.virtual_ips());
+        if is_reserved && !given.any(|vip| vip.network_id == network && is_it(&vip.address)) {
+            self.free(network, address);
+        }
+        self.take_this(network, address)
+    }
+
     /// Gives an address back that was taken just now. One that is committed is free once the change is committed that
     /// gives it up, and not before: somebody else would have it as well if that change never came.
     pub(crate) fn free(&mut self, network: &str, address: &str) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::addresses::Spaces;
+use super::addresses::{Spaces, parse};
 use super::networks;
 use super::ports::Ports;
 use crate::brain::Decision;
@@ -128,17 +128,23 @@ fn endpoint(
     }
     let present = service.virtual_ips();
     let mut virtual_ips: Vec<VirtualIp> = Vec::new();
+    let asked = |network: &NetworkId| {
+        let attachment = service.spec.task.networks.iter().find(|attachment| attachment.target == *network)?;
+        Some(attachment.virtual_address.as_str()).filter(|address| !address.is_empty())
+    };
     for network in wanted {
         let kept = present.iter().find(|v| v.network_id == *network && spaces.contains(network));
-        let taken = match kept {
-            Some(vip) => Ok(vip.address.clone()),
-            None => spaces.take(network),
+        let kept = kept.filter(|vip| asked(network).is_none_or(|address| parse(address) == parse(&vip.address)));
+        let taken = match (kept, asked(network)) {
+            (Some(vip), _) => Ok(vip.address.clone()),
+            (None, Some(address)) => spaces.take_for_service(network, address, service.name()),
+            (None, None) => spaces.take(network),
         };
         match taken {
             Ok(address) => virtual_ips.push(VirtualIp { network_id: network.clone(), address }),
             Err(reason) => {
-                // What was taken just now is not committed: others may have it.
-                for vip in virtual_ips.iter().filter(|v| !present.contains(v)) {
+                // What was taken just now is not committed: others may have it, unless it may be reserved.
+                for vip in virtual_ips.iter().filter(|v| !present.contains(v) && asked(&v.network_id).is_none()) {
                     spaces.free(&vip.network_id, &vip.address);
                 }
                 return Err(reason);

@@ -1,8 +1,10 @@
 //! Checks what a service's containers are told beyond what docker lets a service say, and what contradicts itself in
 //! their networks. Every node would refuse it; here it is refused once, before anything is stored.
 
+use std::net::Ipv4Addr;
+
 use crate::error::Error;
-use crate::model::{ContainerSpec, PREDEFINED_NETWORKS, PortConfig, ServiceSpec};
+use crate::model::{ContainerSpec, EndpointMode, NetworkAttachmentSpec, PREDEFINED_NETWORKS, PortConfig, ServiceSpec};
 
 /// Networks that are none of a container's own.
 const NOT_OWN: [&str; 2] = ["host", "none"];
@@ -83,6 +85,7 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
                 "network {name}: no container has an interface of its own there: leave out driver-opt"
             ));
         }
+        check_virtual_address(network, spec.endpoint.mode)?;
         if !network.aliases.is_empty() && PREDEFINED_NETWORKS.contains(&name.as_str()) {
             return invalid(format!(
                 "network-scoped alias is supported only for containers in user defined networks: leave it out on {name}"
@@ -106,10 +109,26 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
     Ok(())
 }
 
+fn check_virtual_address(network: &NetworkAttachmentSpec, mode: EndpointMode) -> Result<(), Error> {
+    let NetworkAttachmentSpec { target, virtual_address: address, .. } = network;
+    if address.is_empty() {
+        return Ok(());
+    }
+    if address.parse::<Ipv4Addr>().is_err() {
+        return invalid(format!("network {target}: {address:?} is not an IPv4 address"));
+    }
+    if mode != EndpointMode::Vip || PREDEFINED_NETWORKS.contains(&target.as_str()) {
+        return invalid(format!(
+            "network {target}: a service has an address of its own on overlays and with the endpoint mode vip: leave out {address}"
+        ));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Device, EndpointSpec, Hook, NetworkAttachmentSpec, PublishMode};
+    use crate::model::{Device, EndpointSpec, Hook, PublishMode};
 
     #[test]
     fn what_no_node_could_do_is_refused() {

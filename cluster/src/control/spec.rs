@@ -228,6 +228,12 @@ fn check_task(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
                 found.name()
             )));
         }
+        if !attachment.virtual_address.is_empty() && !found.is_overlay() {
+            let (name, address) = (found.name(), &attachment.virtual_address);
+            return Err(invalid(format!(
+                "network {name}: each node gives out its own addresses there: leave out {address}"
+            )));
+        }
         attachment.target = found.id.clone();
     }
     let unique: BTreeSet<_> = task.networks.iter().map(|attachment| attachment.target.as_str()).collect();
@@ -421,7 +427,10 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
     }
     // What the allocator chooses, it has compared with the others.
     if !spec.ipam.is_empty() {
-        let taken = subnet::taken(live().map(|network| (network.ipam.as_slice(), network.name())));
+        // One that the allocator has not seen yet is going to have what it asks for.
+        let both =
+            live().flat_map(|network| [&network.ipam, &network.spec.ipam].map(|ipam| (&ipam[..], network.name())));
+        let taken = subnet::taken(both);
         subnet::check_all(&spec.ipam, name, taken).map_err(|error| match error {
             SubnetError::Taken { .. } => Error::conflict(format!("invalid pool request: {error}")),
             _ => invalid(error.to_string()),

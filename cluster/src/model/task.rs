@@ -80,6 +80,8 @@ pub struct NetworkAttachmentSpec {
     pub aliases: Vec<String>,
     /// For the network's driver.
     pub driver_opts: BTreeMap<String, String>,
+    /// The IPv4 address at which the service is reached there; empty: any.
+    pub virtual_address: String,
 }
 
 /// What a task is.

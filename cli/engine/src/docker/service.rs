@@ -584,6 +584,9 @@ pub struct NetworkAttachmentConfig {
     pub aliases: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub driver_opts: Option<BTreeMap<String, String>>,
+    /// The IPv4 address at which the service is reached there, any if it is empty: skep's own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub virtual_address: Option<String>,
 }
 
 /// How an update goes; times in nanoseconds.

@@ -445,7 +445,7 @@ mod tests {
         let asked = |alias: &str| docker::NetworkAttachmentConfig {
             target: Some("app".to_owned()),
             aliases: Some(vec![alias.to_owned()]),
-            driver_opts: None,
+            ..docker::NetworkAttachmentConfig::default()
         };
         let task = TaskSpec { networks: vec![network("old")], ..TaskSpec::default() };
         let mut spec = ServiceSpec { task: Some(task), ..ServiceSpec::default() };

@@ -100,6 +100,11 @@ fn keep_unknown(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
 
 fn keep_unknown_of_tasks(asked: &mut docker::TaskSpec, told: &docker::TaskSpec) {
     keep!(asked, told, single stop_drain);
+    for network in asked.networks.iter_mut().flatten() {
+        if let Some(told) = told.networks.iter().flatten().find(|told| told.target == network.target) {
+            keep!(network, told, virtual_address);
+        }
+    }
     if let (Some(asked), Some(told)) = (&mut asked.container_spec, &told.container_spec) {
         keep!(asked, told, privileged devices pid_mode ipc_mode userns_mode shm_size security_opt post_start pre_stop);
         if let (Some(asked), Some(told)) = (&mut asked.privileges, &told.privileges) {
@@ -170,7 +175,7 @@ mod tests {
     /// What docker's clients do not know.
     const UNKNOWN: &str = "Schedule Autoscale Rebalance After VolumeAffinity Single StopDrain Privileged PidMode \
                            UsernsMode ShmSize ContentVersion OnChange SwapBytes MemorySwappiness Canary HostIP Balance \
-                           Affinity PostStart PreStop";
+                           Affinity PostStart PreStop VirtualAddress";
 
     fn present() -> ServiceSpec {
         let asked = json!({
@@ -178,7 +183,7 @@ mod tests {
             "Autoscale": {"MinReplicas": 2, "MaxReplicas": 5, "CpuPercent": 50},
             "Mode": {"Replicated": {"Replicas": 2}}, "UpdateConfig": {"Parallelism": 2, "Canary": 1},
             "TaskTemplate": {
-                "Single": true, "StopDrain": 0,
+                "Single": true, "StopDrain": 0, "Networks": [{"Target": "n1", "VirtualAddress": "10.0.1.9"}],
                 "ContainerSpec": {
                     "Image": "nginx", "Privileged": true, "PidMode": "host", "ShmSize": 33_554_432,
                     "UsernsMode": "host",

@@ -268,6 +268,7 @@ pub(super) fn network(network: &docker::NetworkAttachmentConfig) -> NetworkAttac
         target: network.target.clone().unwrap_or_default(),
         aliases: network.aliases.clone().unwrap_or_default(),
         driver_opts: network.driver_opts.clone().unwrap_or_default(),
+        virtual_address: network.virtual_address.clone().unwrap_or_default(),
     }
 }
 

@@ -180,6 +180,7 @@ fn task_spec(task: &TaskSpec) -> docker::TaskSpec {
             target: Some(network.target.clone()),
             aliases: network.aliases.clone().unless_empty(),
             driver_opts: network.driver_opts.clone().unless_empty(),
+            virtual_address: network.virtual_address.clone().unless_empty(),
         })
         .collect();
     docker::TaskSpec {

@@ -225,15 +225,18 @@ fn rollback_config(flags: &RollbackFlags) -> Result<UpdateConfig> {
 
 /// A network by the name given.
 pub(crate) fn network(spec: &NetworkSpec) -> Result<NetworkAttachmentConfig, String> {
-    let has_address = spec.address.is_some() || spec.ipv6_address.is_some() || !spec.link_local.is_empty();
+    let has_address = spec.ipv6_address.is_some() || !spec.link_local.is_empty();
     if has_address || spec.mac_address.is_some() || spec.gateway_priority != 0 {
         let name = &spec.name;
-        return Err(format!("network {name}: addresses and gw-priority are for single containers, not for services"));
+        return Err(format!(
+            "network {name}: ip6, link-local-ip, mac-address and gw-priority are for single containers, not for services"
+        ));
     }
     Ok(NetworkAttachmentConfig {
         target: Some(spec.name.clone()),
         aliases: Some(spec.aliases.clone()),
         driver_opts: Some(spec.driver_options.clone()),
+        virtual_address: spec.address.map(|address| address.to_string()),
     })
 }
 
@@ -341,7 +344,7 @@ mod tests {
             ("skep service create --security-opt nonsense x", "invalid --security-opt"),
             ("skep service create --update-order x y", "invalid order"),
             ("skep service create --rollback-max-failure-ratio inf x", "the failure ratio inf is not between 0 and 1"),
-            ("skep service create --network name=app,ip=10.0.0.7 x", "are for single containers"),
+            ("skep service create --network name=app,ip6=fd00::7 x", "are for single containers"),
             (
                 "skep service create --mount type=bind,src=/a,dst=/b,bind-recursive=disabled x",
                 "BindOptions.NonRecursive",

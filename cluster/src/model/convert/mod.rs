@@ -59,7 +59,7 @@ mirror! { Node {
 
 mirror! { RestartPolicy { plain: [delay_ns max_attempts window_ns delay_max_ns], kind: [condition] } }
 mirror! { ResourceRequirements { plain: [limit_pids swap_bytes memory_swappiness], part: [limits reservations] } }
-mirror! { NetworkAttachmentSpec { plain: [target aliases driver_opts] } }
+mirror! { NetworkAttachmentSpec { plain: [target aliases driver_opts virtual_address] } }
 mirror! { TaskSpec {
     plain: [force_update single stop_drain_ns],
     part: [container resources placement],
