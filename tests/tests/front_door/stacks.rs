@@ -543,3 +543,80 @@ fn tried_alone(stack: &Project<'_>) {
     let present = stack.run(&["service", "inspect", "app_worker"]).ok();
     assert!(!present.contains("COLOUR"), "{present}");
 }
+
+const ROLLED: &str = "services:
+  reader:
+    image: busybox
+    command: sleep 100000
+    stop_grace_period: 0s
+    configs: [word]
+    networks: {fixed: {ipv4_address: 10.0.0.2}, any: }
+    deploy: {update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}
+  web:
+    image: nginx
+    networks: {fixed: {ipv4_address: 10.0.0.3}}
+    deploy: {update_config: {monitor: 1s}}
+configs: {word: {file: word}}
+networks:
+  any:
+  fixed: {ipam: {config: [{subnet: 10.0.0.0/24}]}}
+";
+
+#[test]
+fn a_deploy_leads_to_what_its_file_says_whatever_was_before() {
+    let lab = Lab::new(1).unwrap();
+    swarm::form(&lab, 1);
+    let stack = Project::written(&lab, "rolled", ROLLED);
+    let deploy = || stack.run(&["stack", "deploy", "-c", "compose.yaml", "--detach=false", "app"]);
+    let plan = || stack.run(&["stack", "plan", "-c", "compose.yaml", "app"]).ok();
+    let says = |script: &str, expected: &str| {
+        wait_until(Duration::from_secs(30), expected, || {
+            let said = stack.run(&["service", "exec", "app_reader", "sh", "-c", script]);
+            said.stdout.contains(expected).then_some(()).ok_or(said.to_string())
+        });
+    };
+    for word in ["first", "second"] {
+        stack.file("word", word);
+        deploy().ok();
+        says("cat /word", word);
+    }
+    // The first subnet that the swarm would choose, and the first addresses in it.
+    says("wget -T 2 -q -O - http://10.0.0.3/", "nginx");
+    stack.run(&["service", "rollback", "app_reader"]).ok();
+    says("cat /word", "first");
+    assert!(plan().contains("tasks: app_reader.1"), "{}", plan());
+    stack.file("compose.yaml", &ROLLED.replace("10.0.0.3", "10.0.0.200"));
+    deploy().ok();
+    says("cat /word", "second");
+    says("wget -T 2 -q -O - http://10.0.0.200/", "nginx");
+    assert!(plan().contains("Nothing changes"), "{}", plan());
+    assert_eq!(deploy().ok(), "", "there is nothing to wait for");
+    let taken = ["service", "create", "-d", "--network", "name=app_fixed,ip=10.0.0.200", "nginx"];
+    stack.run(&taken).fails_saying(1, &["address 10.0.0.200 is already in use on network app_fixed"]);
+
+    // What has failed is no better for being deployed again.
+    let job = "services:\n  job: {image: busybox, command: 'false', restart: 'no', deploy: {mode: replicated-job}}\n";
+    stack.file("compose.yaml", job);
+    for _ in 0..2 {
+        deploy().fails_saying(1, &["the job failed"]);
+    }
+
+    let twice = "services: {web: {image: nginx, networks: [a, b]}}\nnetworks:\n  a: &pool\n    \
+                 ipam: {config: [{subnet: 10.9.0.0/24}]}\n  b: *pool\n";
+    stack.file("compose.yaml", twice);
+    assert!(plan().contains("overlaps with 10.9.0.0/24 of network app_a"), "{}", plan());
+}
+
+#[test]
+fn volumes_without_a_name_go_with_whoever_has_them_last() {
+    let lab = Lab::new(1).unwrap();
+    let text = "services:\n  db: {image: busybox, command: sleep 100000, stop_grace_period: 0s, volumes: [/data]}\n";
+    let project = Project::written(&lab, "kept", text);
+    for removal in [&["down", "-v"][..], &["rm", "-fsv"]] {
+        project.compose(&["up", "-d"]).ok();
+        project.compose(&["up", "-d", "--force-recreate"]).ok();
+        assert_eq!(project.run(&["volume", "ls", "-q"]).ok().lines().count(), 1);
+        project.compose(removal).ok();
+        assert_eq!(project.run(&["volume", "ls", "-q"]).ok(), "", "{removal:?}");
+    }
+}

@@ -93,6 +93,10 @@ fn check_of_swarms(project: &Project, key: &str, service: &Service, warnings: &m
             warnings.push(project.warning(&path, "only in a swarm: see `skep stack deploy`"));
         }
     }
+    if service.restart.is_some() && service.deploy.as_ref().is_some_and(|deploy| deploy.restart_policy.is_some()) {
+        let words = "only in a swarm: on one machine `restart` counts";
+        warnings.push(project.warning(&["services", key, "deploy", "restart_policy"], words));
+    }
     let mode = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
     if mode.is_some_and(|mode| mode != "replicated") {
         let words = "only in a swarm: one machine has as many containers as `replicas` says";
@@ -471,7 +475,7 @@ fn resources(service: &Service) -> Resources {
         devices: Some(Some(devices(service))),
         device_cgroup_rules: Some(Some(service.device_cgroup_rules.clone())),
         device_requests: Some(Some(device_requests(service).into_iter().map(request).collect())),
-        memory_reservation: service.mem_reservation.or(reserved.memory).map(|memory| memory.0),
+        memory_reservation: reserved.memory.or(service.mem_reservation).map(|memory| memory.0),
         memory_swap: service.memswap_limit.map(|memory| memory.0),
         memory_swappiness: service.mem_swappiness.map(Some),
         oom_kill_disable: service.oom_kill_disable.map(Some),

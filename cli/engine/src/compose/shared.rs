@@ -38,6 +38,7 @@ pub(crate) fn check(project: &Project, key: &str, service: &Service, warnings: &
             format!("the app_protocol of {} is left out: no port is treated by what is spoken there", port.target);
         warnings.push(project.warning(&["services", key, "ports"], words));
     }
+    warnings.extend(overruled(project, key, service));
     let Some(policy) = service.restart.as_deref() else { return Ok(()) };
     let (word, count) = policy.split_once(':').unwrap_or((policy, ""));
     let is_known = match word {
@@ -50,6 +51,28 @@ pub(crate) fn check(project: &Project, key: &str, service: &Service, warnings: &
         return Err(refused(project.refused(&["services", key, "restart"], words)));
     }
     Ok(())
+}
+
+/// What is said in two places, and differently.
+fn overruled(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
+    fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
+        one.zip(other).is_some_and(|(one, other)| one != other)
+    }
+    let Some(deploy) = &service.deploy else { return Vec::new() };
+    let limits = deploy.resources.limits.clone().unwrap_or_default();
+    let reserved = deploy.resources.reservations.as_ref().and_then(|reserved| reserved.memory);
+    let pairs = [
+        ("deploy.replicas", "scale", differ(deploy.replicas, service.scale)),
+        ("cpus", "deploy.resources.limits.cpus", differ(service.cpus, limits.cpus)),
+        ("mem_limit", "deploy.resources.limits.memory", differ(service.mem_limit, limits.memory)),
+        ("pids_limit", "deploy.resources.limits.pids", differ(service.pids_limit, limits.pids)),
+        ("mem_reservation", "deploy.resources.reservations.memory", differ(service.mem_reservation, reserved)),
+    ];
+    let warning = |(field, other, _): (&str, &str, bool)| {
+        let path: Vec<&str> = ["services", key].into_iter().chain(field.split('.')).collect();
+        project.warning(&path, format!("it is left out: {other} says otherwise"))
+    };
+    pairs.into_iter().filter(|(_, _, differs)| *differs).map(warning).collect()
 }
 
 /// What a service's image is called: as it says, or after it where it is only built.

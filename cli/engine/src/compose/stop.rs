@@ -1,6 +1,7 @@
 //! `compose stop` and `compose down`: containers in the reverse order of their dependencies, then what they needed.
 
 use futures::future::try_join_all;
+use skep_common::names;
 use skep_compose::Project;
 use skep_runtime::StopOptions;
 
@@ -41,7 +42,7 @@ impl Engine {
         let own: Vec<&Member> = members.iter().filter(is_own).collect();
         self.stop_members(project, &own, how.timeout, news).await?;
         for member in &own {
-            self.remove_member(member, how.volumes, news).await?;
+            self.remove_member(project, member, RemoveContainer { force: true, volumes: how.volumes }, news).await?;
         }
         let mut networks = ListNetworks::default();
         networks.filters.add("label", format!("{PROJECT}={}", project.name));
@@ -122,14 +123,32 @@ impl Engine {
         Ok(())
     }
 
-    pub(super) async fn remove_member(&self, member: &Member, volumes: bool, news: Tell<'_>) -> Result<()> {
-        match self.remove_container(&member.container.id, RemoveContainer { force: true, volumes }).await {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => {
-                tell(news, "Container", member.name(), "Removed");
-                Ok(())
+    /// Removes a container of a project. Its volumes without a name are also those that it has from the one before it.
+    ///
+    /// # Errors
+    /// As [`Engine::remove_container`]; that it is gone already is none.
+    pub async fn remove_member(
+        &self,
+        project: &Project,
+        member: &Member,
+        how: RemoveContainer,
+        news: Tell<'_>,
+    ) -> Result<()> {
+        let mounts = member.container.mounts.iter().filter(|mount| how.volumes && mount.kind == "volume");
+        let is_named = |name: &String| !names::is_id(name) || project.volumes.values().any(|asked| asked.name == *name);
+        let nameless: Vec<String> = mounts.map(|mount| mount.name.clone()).filter(|name| !is_named(name)).collect();
+        match self.remove_container(&member.container.id, how).await {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => tell(news, "Container", member.name(), "Removed"),
+        }
+        for name in nameless {
+            let engine = self.clone();
+            match aside(move || engine.remove_volume(&name, true)).await {
+                Err(error) if !matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => return Err(error),
+                _ => {}
             }
         }
+        Ok(())
     }
 
     async fn remove_images(&self, images: &[String], news: Tell<'_>) -> Result<()> {

@@ -27,6 +27,9 @@ use crate::error::{Error, Result, chain_of};
 use crate::images::PlatformChoice;
 use crate::streams::WaitCondition;
 
+/// How a container goes in whose place there may be another.
+const LEAVING_VOLUMES: RemoveContainer = RemoveContainer { force: true, volumes: false };
+
 /// How often it is looked how a container is.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -277,7 +280,7 @@ impl Engine {
             let request = aside(move || engine.with_volumes_of(&id, request)).await?;
             // Ports and addresses are free only then.
             self.stop_members(project, &[old], timeout, news).await?;
-            self.create_instead(old, request, files, news).await?;
+            self.create_instead(project, old, request, files, news).await?;
             tell(news, "Container", &name, "Recreated");
         } else {
             self.create_with(request, files).await?;
@@ -311,6 +314,7 @@ impl Engine {
     /// Makes a container in the place of one that has stopped. That one goes on if it fails.
     async fn create_instead(
         &self,
+        project: &Project,
         old: &Member,
         request: CreateContainer,
         files: &[Inline],
@@ -319,7 +323,7 @@ impl Engine {
         let (engine, id) = (self.clone(), old.container.id.clone());
         if asks_fixed_address(&request) && !aside(move || engine.leases(&id)).await?.is_empty() {
             // An overlay lends the address to one container at a time, until that is removed.
-            self.remove_member(old, false, news).await?;
+            self.remove_member(project, old, LEAVING_VOLUMES, news).await?;
             return self.create_with(request, files).await.map(drop);
         }
         let (engine, id) = (self.clone(), old.container.id.clone());
@@ -332,7 +336,7 @@ impl Engine {
             }
             return Err(error);
         }
-        self.remove_member(old, false, news).await
+        self.remove_member(project, old, LEAVING_VOLUMES, news).await
     }
 
     /// Gives a container its name back, and has it run if it did.
@@ -359,7 +363,7 @@ impl Engine {
     ) -> Result<()> {
         self.stop_members(project, members, timeout, news).await?;
         for member in members {
-            self.remove_member(member, false, news).await?;
+            self.remove_member(project, member, LEAVING_VOLUMES, news).await?;
         }
         Ok(())
     }

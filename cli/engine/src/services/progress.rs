@@ -1,6 +1,6 @@
 //! How a service gets to be as it was asked for, as a stream of events that whoever waits can show.
 //!
-//! What a task is worth is the managers' own word ([`skep_cluster::model`]). Pure but for [`Swarm::follow_service`].
+//! What a task is worth is the managers' own word ([`skep_cluster::model`]). Pure but for the methods of [`Swarm`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{WatchServiceRequest, WatchServiceResponse};
 use skep_cluster::model::{
@@ -138,6 +139,26 @@ impl Swarm {
         })
         .boxed())
     }
+
+    /// Those of these services for which there is something to be waited for, or to be told: the others are jobs that are done, or
+    /// have run for their monitor time already.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`], [`ErrorKind::NotAManager`].
+    pub async fn unsettled_services(&self, services: &[String]) -> Result<Vec<String>> {
+        let mut unsettled = Vec::new();
+        for service in services {
+            let request = WatchServiceRequest { r#ref: service.clone(), ..WatchServiceRequest::default() };
+            let mut seen = Seen::default();
+            if let Some(message) = self.client().watch_service(request).await?.next().await {
+                seen.take(message?);
+            }
+            if !seen.is_settled(Timestamp::now()) {
+                unsettled.push(service.clone());
+            }
+        }
+        Ok(unsettled)
+    }
 }
 
 /// What the managers have told of a service, in the model's terms.
@@ -160,6 +181,19 @@ impl Seen {
         self.tasks.retain(|id, _| !message.gone_task_ids.iter().any(|gone| *id == gone.as_str()));
         self.tasks.extend(message.tasks.into_iter().map(Task::from).map(|task| (task.id.clone(), task)));
         self.nodes.extend(message.nodes.into_iter().map(Node::from).map(|node| (node.id.clone(), node)));
+    }
+
+    /// Whether who had followed it all along would have heard its last event.
+    fn is_settled(&self, now: Timestamp) -> bool {
+        let (Some(service), mut convergence) = (&self.service, Convergence::default()) else { return false };
+        let Ok(has_ended) = convergence.step(self, Instant::now(), &mut VecDeque::new()) else { return false };
+        let monitor = monitor(service, convergence.rolling_back);
+        // A program that keeps failing runs, too, now and then.
+        let has_lasted = |task: &&Task| {
+            timestamp(task.status.applied_at_ns)
+                .is_some_and(|since| now.duration_since(since).unsigned_abs() >= monitor)
+        };
+        has_ended || convergence.converged_at.is_some() && newest_by_place(service, self).values().all(has_lasted)
     }
 }
 

@@ -41,6 +41,8 @@ impl Told {
 pub struct Deployed {
     /// Ids of the services whose tasks are made or replaced now, in the order in which they need each other.
     pub services: Vec<String>,
+    /// Names of the others, which were as their file says. They need not run for that.
+    pub unchanged: Vec<String>,
     /// What the user should know.
     pub warnings: Vec<String>,
 }
@@ -65,7 +67,7 @@ impl Swarm {
         let stack = plan.stack;
         let (before, services): (Vec<Step>, Vec<Step>) =
             plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
-        let mut deployed = Deployed::default();
+        let mut deployed = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
         for step in before {
             let changed = self.make_needed(&step, tell).await;
             deployed.services.extend(changed.map_err(|error| failed(error, &step))?);

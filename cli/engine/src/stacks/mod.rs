@@ -13,6 +13,7 @@
 //! - **What is as its file says is not touched**: no transaction, no task replaced.
 //! - **A plan has an index**, which is another one when the stack or the file has changed since.
 
+mod addresses;
 mod alone;
 mod deploy;
 mod devices;

@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use skep_image::Digest;
 
+use super::addresses::reserve;
 use super::state::{State, belongs};
 use super::wanted::Wanted;
 use crate::blobs::{BlobKind, NewVersion};
@@ -245,10 +246,11 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
         following: Vec::new(),
     };
     let remedy = format!("remove it with its stack by `skep stack rm {stack}`, or give it another name");
-    for request in wanted.networks {
+    for mut request in wanted.networks {
         match state.networks.get(&request.name).filter(|network| network.scope == "swarm") {
             Some(present) => plan.warnings.extend(kept::network(&request, present, &remedy)),
             None => {
+                reserve(&mut request, &wanted.services);
                 let name = request.name.clone();
                 plan.steps.push(step(Kind::Network, name, Action::Create, Asked::Network(Box::new(request))));
             }

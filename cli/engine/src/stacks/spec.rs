@@ -110,6 +110,24 @@ pub(super) fn image(project: &Project, key: &str, service: &Service) -> String {
     shared::image(&project.usual_name, key, service)
 }
 
+/// Warns of what does not count beside what `deploy` says.
+fn check_deploy(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+    let Some(deploy) = &service.deploy else { return };
+    let is_global = deploy.mode.as_ref().is_some_and(|mode| mode.starts_with("global"));
+    let for_each_node = "it is left out: each node has one task of a global service";
+    for (path, counts_not, words) in [
+        (&["scale"][..], is_global && service.scale.is_some(), for_each_node),
+        (&["deploy", "replicas"], is_global && deploy.replicas.is_some(), for_each_node),
+        (
+            &["restart"],
+            service.restart.is_some() && deploy.restart_policy.is_some(),
+            "not in a swarm: deploy.restart_policy counts",
+        ),
+    ] {
+        warnings.extend(counts_not.then(|| project.warning(&[&["services", key], path].concat(), words)));
+    }
+}
+
 fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<()> {
     let is_said = |field: &str| project.place(&["services", key, field]).is_some();
     if let Some((field, words)) = REFUSED.iter().find(|(field, _)| is_said(field)) {
@@ -119,6 +137,7 @@ fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<War
         warnings.push(project.warning(&["services", key, field], format!("not in a swarm: {words}")));
     }
     shared::check(project, key, service, warnings)?;
+    check_deploy(project, key, service, warnings);
     names::check(project, key, service, warnings);
     devices::check(project, key, service, warnings);
     // Each deploy asks the registries, which is as often as any other policy wants.
@@ -408,14 +427,14 @@ fn networks(project: &Project, key: &str, service: &Service) -> Result<Vec<Netwo
     for (other, attachment) in &service.networks {
         let asked = attachment.clone().unwrap_or_default();
         let fixed = [
-            ("ipv4_address", asked.ipv4_address.is_some()),
             ("ipv6_address", asked.ipv6_address.is_some()),
             ("mac_address", asked.mac_address.is_some()),
             ("link_local_ips", !asked.link_local_ips.is_empty()),
             ("interface_name", asked.interface_name.is_some()),
         ];
         if let Some((field, _)) = fixed.iter().find(|(_, is_asked)| *is_asked) {
-            let words = "tasks get their addresses from the swarm: reach the service by its name";
+            let words =
+                "tasks get their addresses from the swarm: reach the service by its name, or by an ipv4_address";
             return Err(refused(project.refused(&["services", key, "networks", other, field], words)));
         }
         let Some(network) = project.networks.get(other) else { continue };
@@ -424,6 +443,7 @@ fn networks(project: &Project, key: &str, service: &Service) -> Result<Vec<Netwo
             target: Some(network.name.clone()),
             aliases: is_own.then(|| names::on(project, key, other)),
             driver_opts: Some(asked.driver_opts).filter(|options| !options.is_empty()),
+            virtual_address: Some(asked.ipv4_address.unwrap_or_default()),
         });
     }
     Ok(attached)
@@ -494,13 +514,27 @@ mod tests {
     }
 
     #[test]
+    fn what_another_key_overrules_is_named() {
+        for (keys, expected) in [
+            ("scale: 2\ndeploy: {replicas: 3}", "services.web.deploy.replicas: it is left out: scale says"),
+            ("mem_limit: 1g\ndeploy: {resources: {limits: {memory: 2g}}}", "services.web.mem_limit: it is left out"),
+            ("deploy: {mode: global, replicas: 3}", "services.web.deploy.replicas: it is left out: each node"),
+            ("restart: always\ndeploy: {restart_policy: {condition: none}}", "services.web.restart: not in a swarm"),
+        ] {
+            let (_, warnings) = asked(keys).unwrap();
+            assert!(matches!(&warnings[..], [only] if only.to_string().contains(expected)), "{keys}: {warnings:?}");
+        }
+        assert!(asked("scale: 2\ndeploy: {replicas: 2}").unwrap().1.is_empty());
+    }
+
+    #[test]
     fn what_a_swarm_does_not_have_is_named_with_its_line() {
         for (keys, expected) in [
             ("volumes_from: [\"container:x\"]", "services.web.volumes_from: tasks may be on different nodes"),
             ("network_mode: \"container:x\"", "services.web.network_mode: tasks may be on different nodes"),
             ("tmpfs: \"/tmp:nosuid,exec\"", "services.web.tmpfs: tasks know size and mode, not \"exec\""),
             ("platform: arm", "services.web.platform: invalid platform \"arm\""),
-            ("networks: {default: {ipv4_address: 1.2.3.4}}", "services.web.networks.default.ipv4_address: tasks get"),
+            ("networks: {default: {ipv6_address: \"fd::1\"}}", "services.web.networks.default.ipv6_address: tasks get"),
             ("restart: sometimes", "services.web.restart: unknown policy"),
             ("use_api_socket: true", "services.web.use_api_socket: mount the socket"),
             ("provider: {type: model}", "services.web.provider: nothing but containers"),

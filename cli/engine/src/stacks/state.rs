@@ -65,6 +65,7 @@ impl State {
     }
 
     /// Names networks, secrets and configs by their ids, as the swarm does. Those that are yet to be made keep their names.
+    /// A file means what its secrets and configs hold now, also of a service that has been rolled back to what they have held.
     pub(super) fn identify(&self, spec: &mut ServiceSpec) {
         for attached in spec.task_template.networks.iter_mut().flatten() {
             let network = attached.target.as_ref().and_then(|name| self.networks.get(name));
@@ -73,15 +74,28 @@ impl State {
             }
         }
         let Some(container) = &mut spec.task_template.container_spec else { return };
+        let present = spec.name.as_ref().and_then(|name| self.services.get(name));
         for file in container.secrets.iter_mut().flatten() {
             let secret = file.secret_name.as_ref().and_then(|name| self.secrets.get(name));
             file.secret_id = secret.map(|secret| secret.id.clone());
+            file.content_version = secret.and_then(|secret| missed_version(present?, secret));
         }
         for file in container.configs.iter_mut().flatten() {
             let config = file.config_name.as_ref().and_then(|name| self.configs.get(name));
             file.config_id = config.map(|config| config.id.clone());
+            file.content_version = config.and_then(|config| missed_version(present?, config));
         }
     }
+}
+
+/// The version of a secret or a config that is in force, if a service has another one.
+fn missed_version(service: &Service, blob: &Blob) -> Option<u64> {
+    let container = service.spec.task_template.container_spec.as_ref()?;
+    let files = container.secrets.iter().chain(&container.configs).flatten();
+    let own = files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&blob.id));
+    // One that changes under its tasks has none.
+    let mut versions = own.filter_map(|file| file.content_version);
+    blob.content_version.filter(|in_force| versions.any(|version| version != *in_force))
 }
 
 impl Swarm {

@@ -3,7 +3,7 @@
 use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::{Project, Warning};
 
-use super::{NAMESPACE, spec};
+use super::{NAMESPACE, addresses, spec};
 use crate::blobs::BlobKind;
 use crate::compose::shared::{contents, labelled, network, refused};
 use crate::docker::blob::BlobSpec;
@@ -31,6 +31,7 @@ pub(super) struct Wanted {
 /// As [`spec::service`]; what a secret or a config holds cannot be read.
 pub(super) fn wanted(project: &Project) -> Result<Wanted> {
     let (mut wanted, mut warnings) = (Wanted::default(), Vec::new());
+    addresses::check(project)?;
     networks(project, &mut wanted);
     blobs(project, &mut wanted)?;
     for key in project.ordered() {
@@ -63,6 +64,8 @@ fn networks(project: &Project, wanted: &mut Wanted) {
             wanted.external_networks.push(asked.name.clone());
         }
     }
+    // Else a subnet might be chosen for one that the next names.
+    wanted.networks.sort_by_key(|request| request.ipam.iter().flat_map(|ipam| &ipam.config).flatten().next().is_none());
 }
 
 fn blobs(project: &Project, wanted: &mut Wanted) -> Result<()> {

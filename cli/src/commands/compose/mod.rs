@@ -195,8 +195,7 @@ fn remove(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
     let how = RemoveContainer { force: args.force, volumes: args.volumes };
     context::block_on(async {
         for member in &members {
-            node.engine().remove_container(&member.container.id, how).await?;
-            tell(News { kind: "Container", name: member.name().to_owned(), state: "Removed" });
+            node.engine().remove_member(&project, member, how, &tell).await?;
         }
         Ok(0)
     })

@@ -68,7 +68,8 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
         let deployed = swarm.deploy_stack(plan, how, &registries, &mut tell).await?;
         warn(&deployed.warnings);
         if !args.detach {
-            converge::wait_for_all(&swarm, &deployed.services, args.quiet).await?;
+            let awaited = [deployed.services, swarm.unsettled_services(&deployed.unchanged).await?].concat();
+            converge::wait_for_all(&swarm, &awaited, args.quiet).await?;
         }
         Ok(0)
     })

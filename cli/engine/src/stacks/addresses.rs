@@ -1,0 +1,81 @@
+//! Addresses that a file gives its services: each is the one at which all tasks of its service are reached. Pure.
+//!
+//! A network that the stack makes keeps them as auxiliary addresses by their services' names. Else the tasks and the nodes that
+//! come first would be given them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use skep_compose::Project;
+
+use crate::compose::shared::refused;
+use crate::docker::network::CreateRequest;
+use crate::docker::service::ServiceSpec;
+use crate::error::Result;
+
+/// Refuses addresses that two services are to have, or that their network has not.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`], with the line.
+pub(super) fn check(project: &Project) -> Result<()> {
+    let mut owners = BTreeMap::new();
+    for (key, service) in &project.services {
+        for (name, attachment) in &service.networks {
+            let address = attachment.as_ref().and_then(|asked| asked.ipv4_address.as_ref());
+            let (Some(address), Some(network)) = (address, project.networks.get(name)) else { continue };
+            let has_it = network.ipam.config.iter().any(|pool| is_in(pool.subnet.as_deref(), address));
+            let words = match owners.insert((name, address), key) {
+                Some(other) => format!("service {other} has {address} already"),
+                None if has_it || network.external => continue,
+                None => format!("{address} is in no subnet of network {name}: name one below its ipam"),
+            };
+            return Err(refused(project.refused(&["services", key, "networks", name, "ipv4_address"], words)));
+        }
+    }
+    Ok(())
+}
+
+/// Has a network that is yet to be made keep the addresses of these services.
+pub(super) fn reserve(request: &mut CreateRequest, services: &[ServiceSpec]) {
+    for service in services {
+        let mut attachments = service.task_template.networks.iter().flatten();
+        let attachment = attachments.find(|attachment| attachment.target.as_ref() == Some(&request.name));
+        let address = attachment.and_then(|attachment| attachment.virtual_address.as_ref());
+        let (Some(name), Some(address)) = (&service.name, address) else { continue };
+        let mut pools = request.ipam.iter_mut().flat_map(|ipam| &mut ipam.config).flatten();
+        if let Some(pool) = pools.find(|pool| is_in(pool.subnet.as_deref(), address)) {
+            pool.auxiliary_addresses.get_or_insert_default().insert(name.clone(), address.clone());
+        }
+    }
+}
+
+fn is_in(subnet: Option<&str>, address: &str) -> bool {
+    let subnet = subnet.and_then(|subnet| subnet.parse::<IpNet>().ok());
+    subnet.zip(address.parse::<IpAddr>().ok()).is_some_and(|(subnet, address)| subnet.contains(&address))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::compose::fixture::project;
+
+    #[test]
+    fn an_address_is_of_its_network_and_of_one_service() {
+        let checked = |address: &str, network: &str| {
+            let on = |address: &str| format!("{{image: a, networks: {{back: {{ipv4_address: {address}}}}}}}");
+            let text =
+                format!("services:\n  a: {}\n  b: {}\nnetworks: {{back: {network}}}\n", on("10.5.0.2"), on(address));
+            check(&project(&text)).map_err(|error| error.to_string())
+        };
+        let own = "{ipam: {config: [{subnet: 10.5.0.0/24}]}}";
+        assert_eq!((checked("10.5.0.3", own), checked("10.6.0.3", "{external: true}")), (Ok(()), Ok(())));
+        for (address, words) in
+            [("10.5.0.2", "service a has 10.5.0.2 already"), ("10.6.0.3", "10.6.0.3 is in no subnet")]
+        {
+            let said = checked(address, own).unwrap_err();
+            assert!(said.contains(&format!(":3: services.b.networks.back.ipv4_address: {words}")), "{said}");
+        }
+    }
+}
