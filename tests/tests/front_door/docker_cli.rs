@@ -74,8 +74,7 @@ fn the_docker_cli_has_terminals() {
         let mut terminal = Terminal::start(&client, 30, 100).unwrap();
         terminal.expect("/ # ").unwrap();
         sized(&mut terminal, "30 100");
-        terminal.resize(41, 101).unwrap();
-        sized(&mut terminal, "41 101");
+        resized(&mut terminal, 41, 101);
         // Left, it goes on; and is there for who comes back.
         terminal.send("\u{18}x").unwrap();
         assert_eq!(terminal.finish().unwrap(), 0);
@@ -91,12 +90,29 @@ fn the_docker_cli_has_terminals() {
         let mut terminal = Terminal::start(client.args(["exec", "-it", "cli-tty", "sh"]), 24, 80).unwrap();
         terminal.expect("/ # ").unwrap();
         sized(&mut terminal, "24 80");
-        terminal.resize(25, 90).unwrap();
-        sized(&mut terminal, "25 90");
+        resized(&mut terminal, 25, 90);
         terminal.send("exit 6\n").unwrap();
         assert_eq!(terminal.finish().unwrap(), 6);
         api.docker(&["rm", "-f", "cli-tty"]).ok();
     });
+}
+
+/// Gives the window another size until the program has that one. Docker's client tells the first size, and only then begins to
+/// listen for others: one in between is lost.
+#[track_caller]
+fn resized(terminal: &mut Terminal, rows: u16, columns: u16) {
+    terminal
+        .send(&format!("until [ \"$(stty size)\" = '{rows} {columns}' ]; do sleep 0.1; done; echo now '{rows}'\n"))
+        .unwrap();
+    wait_until(Duration::from_secs(60), "the other size", || {
+        // The same again would be no change.
+        terminal.resize(rows + 1, columns).unwrap();
+        terminal.resize(rows, columns).unwrap();
+        let screen = terminal.screen();
+        screen.contains(&format!("now {rows}")).then_some(()).ok_or(screen)
+    });
+    terminal.expect(&format!("now {rows}")).unwrap();
+    terminal.expect("/ # ").unwrap();
 }
 
 /// Asks the program at the terminal for its size until it has that one: it is told after the window has it.
