@@ -24,7 +24,7 @@ impl<'a> Interpolation<'a> {
     /// Does it in every text of a document; returns what its user should know.
     ///
     /// # Errors
-    /// A text that names no variable after its `$`, or a variable that has to be set and is not.
+    /// A text that names no variable after its `${`, or a variable that has to be set and is not.
     pub(crate) fn document(environment: &'a Environment, document: &mut Node) -> Result<Vec<Warning>> {
         let mut warnings = Vec::new();
         let mut interpolation = Self::new(environment);
@@ -78,10 +78,8 @@ impl<'a> Interpolation<'a> {
                 rest = after.strip_prefix('}').unwrap_or(after);
             } else {
                 let (name, after) = after.split_at(name_length(after));
-                if name.is_empty() {
-                    return Err(invalid());
-                }
-                out.push_str(&self.value(name));
+                // Before anything else it is a sign as others: `$(date)`, `^word$`.
+                out.push_str(&if name.is_empty() { "$".to_owned() } else { self.value(name) });
                 rest = after;
             }
         }
@@ -142,19 +140,22 @@ fn name_length(text: &str) -> usize {
     text.find(|character: char| !character.is_ascii_alphanumeric() && character != '_').unwrap_or(text.len())
 }
 
-/// Where the brace closes that was opened before `text`.
+/// Where the brace closes that was opened before `text`. Others that belong to no variable count if they come in pairs.
 fn closing(text: &str) -> Option<usize> {
-    let (mut open, mut before) = (0, ' ');
-    for (index, character) in text.char_indices() {
-        match character {
-            '{' if before == '$' => open += 1,
-            '}' if open == 0 => return Some(index),
-            '}' => open -= 1,
-            _ => {}
+    let found = |all_count: bool| {
+        let (mut open, mut before) = (0, ' ');
+        for (index, character) in text.char_indices() {
+            match character {
+                '{' if all_count || before == '$' => open += 1,
+                '}' if open == 0 => return Some(index),
+                '}' => open -= 1,
+                _ => {}
+            }
+            before = character;
         }
-        before = character;
-    }
-    None
+        None
+    };
+    found(true).or_else(|| found(false))
 }
 
 #[cfg(test)]
@@ -178,12 +179,15 @@ mod tests {
             ("${NONE:-${OTHER:-${A}}}", "1"),
             ("${A:?must}", "1"),
             ("${NONE:-a:b}", "a:b"),
+            ("$(date) $1 $? 100$", "$(date) $1 $? 100$"),
+            ("${A:-{a}} ${NONE:-{a}}", "1 {a}"),
+            ("${NONE:-{} ${A}", "{ 1"),
         ] {
             assert_eq!(expand(text).unwrap(), expected, "{text}");
         }
         let required = "required variable NONE is missing a value: say 1";
         assert_eq!(expand("${NONE:?say $A}").unwrap_err(), required);
-        for text in ["$(date)", "${}", "${A", "$1", "${A!x}", "100$"] {
+        for text in ["${}", "${A", "${1}", "${A!x}"] {
             assert!(expand(text).unwrap_err().contains("escape any $"), "{text}");
         }
         assert!(expand(&"${B:-".repeat(1000)).is_err());

@@ -229,7 +229,7 @@ impl Loader<'_> {
             let words = format!("cannot extend service {name:?}: service {other:?} not found in {}", path.display());
             Error::at(&extends.place, words)
         };
-        let below = if file.is_empty() {
+        let mut below = if file.is_empty() {
             if services.get(&other).is_none() {
                 return Err(missing(path));
             }
@@ -246,6 +246,8 @@ impl Loader<'_> {
             self.extended(services, &other, &file, &base, environment, trail)?
         };
         trail.pop();
+        // What it resets is of its own files.
+        merge::settle(&mut below, &["services", name]);
         merge::over(below, service, &["services", name])
     }
 
@@ -283,6 +285,7 @@ impl Loader<'_> {
             including.push(first);
             let mut included = self.model(&files, &own, &environment, including)?;
             including.pop();
+            own.complete_builds(&mut included);
             if let Some(top) = included.as_map_mut() {
                 top.0.retain(|entry| RESOURCES.contains(&entry.key.as_str()));
                 top.0.iter_mut().try_for_each(|section| leave_known(section, &document))?;

@@ -2,6 +2,7 @@
 //! file says anew.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use crate::node::{Map, Mark, Node, Value};
 use crate::place::{Error, Result};
@@ -113,10 +114,8 @@ fn identity(path: &[&str]) -> Option<Identity> {
         ["networks", _, "ipam", "config"] => |item| item.text_of("subnet").to_owned(),
         ["services", _, "ports"] => port,
         ["services", _, "volumes" | "devices"] => |item| item.text_of("target").to_owned(),
-        ["services", _, "secrets" | "configs"] => |item| match item.text_of("target") {
-            "" => item.text_of("source").to_owned(),
-            target => target.to_owned(),
-        },
+        ["services", _, "secrets"] => |item| file_below("/run/secrets", item),
+        ["services", _, "configs"] => |item| file_below("/", item),
         ["services", _, "env_file"] => |item| item.text_of("path").to_owned(),
         [
             "services",
@@ -127,6 +126,12 @@ fn identity(path: &[&str]) -> Option<Identity> {
         | ["services", _, "networks", _, "aliases" | "link_local_ips"] => text,
         _ => return None,
     })
+}
+
+/// Where a container has a secret or a config.
+fn file_below(directory: &str, item: &Node) -> String {
+    let target = Some(item.text_of("target")).filter(|target| !target.is_empty());
+    Path::new(directory).join(target.unwrap_or(item.text_of("source"))).display().to_string()
 }
 
 fn port(item: &Node) -> String {

@@ -38,6 +38,17 @@ impl Base {
         });
     }
 
+    /// Has what names no context be built from this directory. For a whole project: one of its files may leave it to another.
+    pub(crate) fn complete_builds(&self, project: &mut Node) {
+        each(project, "services", |service| {
+            let Some(build) = field(service, "build").filter(|build| build.get("context").is_none()) else { return };
+            let context = Node::text(&build.place, self.directory.display().to_string());
+            if let Some(build) = build.as_map_mut() {
+                build.set("context", context);
+            }
+        });
+    }
+
     fn service(&self, service: &mut Node) {
         if let Some(build) = field(service, "build") {
             if is_local(build.text_of("context")) {

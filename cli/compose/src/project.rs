@@ -1,6 +1,6 @@
 //! A project whose files have become one: what is said by saying nothing is said, and what cannot be is refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use crate::model::{Blob, Condition, Dependency, Model, Network, Service, Volume};
@@ -73,9 +73,10 @@ impl Project {
             [] => environment.get(PROFILES).map(|list| list.split(',').map(str::trim).collect()).unwrap_or_default(),
             named => named.iter().map(String::as_str).collect(),
         };
+        let named = with_their_like(&services, &request.services);
         let is_active = |name: &String, service: &Service| {
             let asked = |profile: &String| profiles.iter().any(|wanted| wanted == profile || *wanted == "*");
-            service.profiles.is_empty() || request.services.contains(name) || service.profiles.iter().any(asked)
+            service.profiles.is_empty() || named.contains(name) || service.profiles.iter().any(asked)
         };
         let (services, inactive) = services.into_iter().partition(|(name, service)| is_active(name, service));
         let (directory, files) = (request.directory.clone(), request.files.clone());
@@ -303,6 +304,21 @@ impl Project {
         }
         Ok(())
     }
+}
+
+/// The services that are named, and what they need of those that have a profile of theirs.
+fn with_their_like(services: &BTreeMap<String, Service>, named: &[String]) -> BTreeSet<String> {
+    let profiles: Vec<&String> =
+        named.iter().filter_map(|name| services.get(name)).flat_map(|it| &it.profiles).collect();
+    let (mut found, mut left) = (BTreeSet::new(), named.to_vec());
+    while let Some(name) = left.pop() {
+        let Some(mut service) = services.get(&name).cloned().filter(|_| found.insert(name)) else { continue };
+        depend_on_named(&mut service);
+        let is_alike =
+            |other: &Service| other.profiles.is_empty() || other.profiles.iter().any(|it| profiles.contains(&it));
+        left.extend(service.depends_on.into_keys().filter(|other| services.get(other).is_some_and(is_alike)));
+    }
+    found
 }
 
 /// What a project is called after its directory.

@@ -311,6 +311,35 @@ fn what_config_prints_is_the_same_project() {
     assert!(raw.to_yaml().unwrap().contains("user: $WHO$$\n"));
 }
 
+#[test]
+fn a_service_that_is_named_brings_what_it_needs_of_its_profile() {
+    let text = "services:\n  job: {image: a, profiles: [tools], depends_on: [db]}\n  db: {image: a, profiles: [tools]}\n  \
+                shell: {image: a, profiles: [tools]}\n";
+    let project =
+        loaded(&[("/p/compose.yaml", text)], |request| request.services = vec!["job".to_owned()]).unwrap().project;
+    assert_eq!(project.services.keys().collect::<Vec<_>>(), ["db", "job"]);
+}
+
+#[test]
+fn what_is_included_or_extended_keeps_to_its_own_files() {
+    let files = [
+        ("/p/compose.yaml", &*format!("include: [sub/built.yaml]\n{}", web("ports: [\"1:1\"]\nenvironment: {K: v}"))),
+        ("/p/more.yaml", "services:\n  web: {extends: {file: base.yaml, service: base}}\n"),
+        ("/p/base.yaml", "services:\n  base: {ports: !override [\"80:80\"], environment: !reset {}}\n"),
+        ("/p/sub/built.yaml", "services:\n  built: {build: {dockerfile: Other}}\n"),
+    ];
+    let services = loaded(&files, |_| {}).unwrap().project.services;
+    assert_eq!((services["web"].ports.len(), services["web"].environment.len()), (2, 1));
+    assert_eq!(services["built"].build.as_ref().unwrap().context.as_deref(), Some("/p/sub"));
+}
+
+#[test]
+fn a_secret_takes_the_place_of_one_in_the_same_file() {
+    let below = format!("{}secrets: {{s: {{file: s}}, t: {{file: t}}}}\n", web("secrets: [s]"));
+    let project = merged(&below, &web("secrets: [{source: t, target: /run/secrets/s}]"));
+    assert!(matches!(&project.services["web"].secrets[..], [only] if only.source == "t"));
+}
+
 /// Nothing that the specification has is unknown, or lost when a project is printed.
 #[test]
 fn every_key_is_read_and_written() {
