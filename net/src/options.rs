@@ -180,6 +180,9 @@ pub(crate) fn is_on(spec: &NetworkSpec, option: &str) -> bool {
 pub(crate) fn mtu(spec: &NetworkSpec) -> Result<Option<u32>> {
     let Some(text) = spec.options.get(MTU) else { return Ok(None) };
     match text.parse() {
+        Ok(mtu) if spec.ipv6.is_some() && mtu < crate::ipv6::LEAST_MTU => {
+            Err(unfit(spec, format!("MTU {mtu} is too small for IPv6: at least {}", crate::ipv6::LEAST_MTU)))
+        }
         Ok(mtu @ 68..=65535) => Ok(Some(mtu)),
         _ => Err(unfit(spec, format!("MTU {text} is not between 68 and 65535"))),
     }

@@ -464,6 +464,9 @@ fn ipv4(
         Some(subnet) => subnet.trunc(),
         None => free_subnet(existing, bridge, pools)?,
     };
+    if subnet.network().is_loopback() || subnet.network().is_multicast() {
+        return Err(unfit(format!("{subnet} is for loopback or multicast: take another subnet")));
+    }
     let overlapping =
         existing.iter().find(|network| network.subnet.is_some_and(|other| ipam::overlap(&subnet, &other)));
     if let Some(NetworkDefinition { name, subnet: Some(other), .. }) = overlapping {

@@ -16,6 +16,9 @@ pub(crate) enum SubnetError {
     /// Not an IPv4 network.
     #[error("invalid subnet {0:?}: give an IPv4 network as ADDRESS/LENGTH")]
     Malformed(String),
+    /// Its addresses mean something else.
+    #[error("subnet {0} is for loopback or multicast: take another one")]
+    Special(Ipv4Net),
     /// Too few addresses.
     #[error("subnet {0} is too small: at most /29")]
     TooSmall(Ipv4Net),
@@ -85,6 +88,9 @@ pub(crate) fn check(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> Result<Ipa
     let subnet = subnet.trunc();
     if subnet.prefix_len() > PREFIX_MAX {
         return Err(SubnetError::TooSmall(subnet));
+    }
+    if subnet.network().is_loopback() || subnet.network().is_multicast() {
+        return Err(SubnetError::Special(subnet));
     }
     let outside = |what, text: &str| SubnetError::Outside { what, text: text.to_owned(), subnet };
     let malformed = |what, text: &str| SubnetError::Part { what, text: text.to_owned() };
@@ -163,6 +169,7 @@ mod tests {
             (reserved("10.0.0.1"), "invalid aux-address \"10.0.0.1\""),
             (asked("10.0.0.0", "", ""), "invalid subnet \"10.0.0.0\": give an IPv4 network as ADDRESS/LENGTH"),
             (asked("fd00::/64", "", ""), "invalid subnet \"fd00::/64\": give an IPv4 network as ADDRESS/LENGTH"),
+            (asked("127.0.0.0/24", "", ""), "subnet 127.0.0.0/24 is for loopback or multicast: take another one"),
             (asked("10.0.0.0/30", "", ""), "subnet 10.0.0.0/30 is too small: at most /29"),
             (asked("10.0.0.0/24", "10.0.1.1", ""), "gateway 10.0.1.1 is not in subnet 10.0.0.0/24"),
             (asked("10.0.0.0/24", "10.0.0.255", ""), "invalid gateway \"10.0.0.255\""),
