@@ -80,6 +80,9 @@ fn a_saved_swarm_is_restored() {
     let file = lab.directory().join("saved").display().to_string();
     assert_eq!(one.skep(&["swarm", "snapshot", "save", &file]).ok(), file);
     let key = format!("{file}.key");
+    // The first one is still opened by it afterwards.
+    one.skep(&["swarm", "snapshot", "save", "--key", &key, &format!("{file}-later")]).ok();
+    one.skep(&["swarm", "snapshot", "save", "--key", &file, &format!("{file}-never")]).fails_saying(1, &["is no key"]);
     let described = one.skep(&["swarm", "snapshot", "inspect", "--key", &key, &file]).ok();
     assert!(described.contains("\"Services\": 1") && described.contains("\"SHA256\""), "{described}");
 
@@ -89,6 +92,8 @@ fn a_saved_swarm_is_restored() {
         one.skep(&[&["swarm", "snapshot", "restore", "--advertise-addr", &own], flags, &[&file]].concat())
     };
     restore(&[]).fails_saying(1, &["already part of a swarm", "--force"]);
+    restore(&["--force", "--listen-addr", "192.0.2.9:2377"]).fails_saying(1, &["cannot listen on 192.0.2.9:2377"]);
+    assert_eq!(one.skep(&["service", "ls", "-q"]).ok(), "", "it is a manager still");
     assert!(restore(&["--force"]).ok().contains("is now a manager"));
     assert_eq!(one.skep(&["service", "ls", "--format", "{{.Name}}"]).ok(), "web");
     assert_eq!(one.skep(&["swarm", "join-token", "-q", "worker"]).ok(), token);

@@ -1,5 +1,6 @@
 //! The whole state of the swarm in a file, and a new swarm out of one.
 
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -65,7 +66,8 @@ pub fn describe(path: &Path, key: Option<&Path>) -> Result<Description> {
 }
 
 impl Swarm {
-    /// Saves the swarm's state as it is now, and beside it the key with which it is sealed.
+    /// Saves the swarm's state as it is now, and beside it the key with which it is sealed. A key that is there already is used again:
+    /// earlier states may be sealed with it.
     ///
     /// # Errors
     /// What the manager says, and if one of the files cannot be written: then a former state and its key are as they were.
@@ -73,19 +75,22 @@ impl Swarm {
         if path == key_path {
             return Err(Error::bad_argument("the key needs a file of its own"));
         }
-        let key = backup::new_key();
+        let (key, is_new) = match key_path.exists() {
+            true => (read(key_path)?, false),
+            false => (backup::new_key(), true),
+        };
+        if key.len() != backup::new_key().len() {
+            let words = format!("{} is there, and is no key of a saved state: name another file", key_path.display());
+            return Err(Error::bad_argument(words));
+        }
         let parts = self.client.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
         let parts: Vec<_> = parts.map_ok(|part| part.data).try_collect().await?;
         let content = parts.concat();
         let description = backup::describe(&content, Some(&key))?;
-        // What needs room comes first, beside the former state, which would be lost without its key.
-        let mut next = path.as_os_str().to_owned();
-        next.push(".new");
-        let next = PathBuf::from(next);
-        write(&next, &content)?;
-        write(key_path, &key)?;
-        std::fs::rename(&next, path)
-            .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot write {}: {error}", path.display())))?;
+        if is_new {
+            write(key_path, &key)?;
+        }
+        write(path, &content)?;
         Ok(description)
     }
 }
@@ -106,7 +111,12 @@ impl Engine {
             given(&restore.data_path_addr),
             &addresses::interfaces()?,
         )?;
-        if self.is_in_swarm() {
+        // Its port may be the present agent's.
+        if let Err(error) = TcpListener::bind((at.listen.ip(), 0)) {
+            return Err(Error::bad_argument(format!("cannot listen on {}: {error}", at.listen)));
+        }
+        let leaves = self.is_in_swarm();
+        if leaves {
             if !restore.force {
                 return Err(Error::conflict(
                     "This node is already part of a swarm. Use --force to leave that swarm, its state included, and to go on \
@@ -126,7 +136,13 @@ impl Engine {
             restore: Some(RestoreFrom { path: path.to_string_lossy().into_owned(), key: read(&restore.key)? }),
             ..InitRequest::default()
         };
-        self.found(request, program).await
+        let founded = self.found(request, program).await;
+        founded.map_err(|error| match leaves {
+            true => error.because(
+                "this node has left its swarm, and has not founded the saved one: put that right, and restore again",
+            ),
+            false => error,
+        })
     }
 
     /// Waits for an agent that has left its swarm. One that does not stay answers that it is stopping until it is gone.
