@@ -19,9 +19,30 @@ impl ControlService {
         &self,
         request: Request<CreateNetworkRequest>,
     ) -> Result<CreateNetworkResponse, Error> {
-        let id = self.make_network(request.into_inner()).await?;
+        let request = request.into_inner();
+        self.await_removals(&request.spec.clone().unwrap_or_default().into()).await?;
+        let id = self.make_network(request).await?;
         let network = self.allocated(&id).await?;
         Ok(CreateNetworkResponse { network: Some(network.into()) })
+    }
+
+    /// Waits a while for networks that are being removed and have addresses of this one: they keep them until their last task is
+    /// gone.
+    async fn await_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
+        let wanted = subnet::taken(std::iter::once((asked.ipam.as_slice(), "")));
+        let holder = |view: &View| {
+            let going = view.networks().values().filter(|network| network.pending_delete);
+            let mut held = subnet::taken(going.map(|network| (network.ipam.as_slice(), network.name()))).into_iter();
+            let found = held.find(|(held, _)| wanted.iter().any(|(wanted, _)| subnet::overlap(held, wanted)));
+            found.map(|(subnet, name)| (subnet, name.to_owned()))
+        };
+        let mut views = self.store.watch();
+        let waiting = views.wait_for(|view| holder(view).is_none());
+        let _ = self.surroundings.clock.limit(self.timing.proposal(), waiting).await;
+        let Some((subnet, name)) = holder(&self.store.view()) else { return Ok(()) };
+        Err(Error::in_use(format!(
+            "subnet {subnet} is in use by network {name}, which is being removed: try again when its tasks have stopped"
+        )))
     }
 
     /// Its id. Addresses it gets from the allocator.
@@ -129,7 +150,7 @@ fn check_unused(view: &View, network: &Network) -> Result<(), Error> {
             service.name()
         )));
     }
-    if let Some(service) = live().find(|service| service.is_on(&network.id)) {
+    if let Some(service) = live().find(|service| service.needs_network(&network.id)) {
         let service = service.name();
         return Err(Error::in_use(format!("network {name} is in use by service {service}")));
     }

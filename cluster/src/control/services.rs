@@ -291,8 +291,9 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec) ->
     let paused = stored.phase() == Phase::Paused && (stored.canary().is_none() || another_canary);
     let is_under_way = stored.phase() != Phase::Idle;
     let is_promoted = stored.update_status.as_ref().is_some_and(|status| status.promoted);
-    // A canary that nobody has promoted is no way back.
-    let is_unproved = is_under_way && canary(&previous) > 0 && !is_promoted;
+    let goes_back = matches!(stored.update_state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused);
+    // A canary that nobody has promoted is no way back. Where one is being taken back, it is the previous specification.
+    let is_unproved = is_under_way && canary(&previous) > 0 && !is_promoted && !goes_back;
     match &stored.previous_spec {
         // Back from an update leads what it has not finished, and not what else is changed meanwhile.
         Some(before) if is_unproved || is_under_way && !redeploys => {
@@ -416,7 +417,7 @@ fn without_credentials(service: &Service) -> Service {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Annotations, ContainerSpec, TaskSpec};
+    use crate::model::{Annotations, ContainerSpec, TaskSpec, UpdateConfig};
 
     fn spec(image: &str) -> ServiceSpec {
         let container = ContainerSpec { image: image.into(), ..ContainerSpec::default() };
@@ -448,5 +449,18 @@ mod tests {
             let other = updated(&View::default(), &stored, spec("newer")).unwrap();
             assert_eq!((other.update_status, other.previous_spec), (None, Some(spec("new"))));
         }
+    }
+
+    #[test]
+    fn a_canary_that_is_being_taken_back_is_no_way_back() {
+        let careful =
+            |image| ServiceSpec { update: Some(UpdateConfig { canary: 1, ..UpdateConfig::default() }), ..spec(image) };
+        let stored = Service {
+            spec: careful("good"),
+            previous_spec: Some(careful("bad")),
+            update_status: Some(UpdateStatus { state: UpdateState::RollbackStarted, ..UpdateStatus::default() }),
+            ..Service::default()
+        };
+        assert_eq!(respecified(&View::default(), &stored, careful("mended")).previous_spec, Some(careful("good")));
     }
 }

@@ -329,6 +329,11 @@ async fn a_new_version_reaches_the_services_that_do_not_follow_by_themselves() {
     let changed = change("2".into()).await;
     assert_eq!((changed.version, changed.service_ids.len()), (2, 1));
     assert_eq!((version_of("rolls"), version_of("follows")), (2, 0));
+    let version = store.view().services().get(changed.service_ids[0].as_str()).unwrap().meta.version;
+    let back = UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
+    control.update_service(Request::new(back)).await.unwrap();
+    assert_eq!(version_of("rolls"), 1);
+    assert_eq!((change("2".into()).await, version_of("rolls")), (changed, 2), "the same again reaches who went back");
     assert_eq!(roll_back(0).await.unwrap().version, 1);
     assert_eq!(version_of("rolls"), 1);
     assert_eq!(kind(roll_back(7).await), Some(NotFound));

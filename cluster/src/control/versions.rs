@@ -44,6 +44,9 @@ impl ControlService {
             }
             let mut blob = relabelled(&stored, request.annotations.as_ref())?;
             if keeps_data || blob.version(blob.version).is_some_and(|present| present.data == request.data) {
+                if request.annotations.is_none() {
+                    return Ok(again_in_force(view, blob));
+                }
                 let (mut actions, answer) = unchanged(&blob);
                 actions.extend((blob.annotations != stored.annotations).then(|| update(blob)));
                 return Ok((actions, answer));
@@ -52,7 +55,7 @@ impl ControlService {
             let created_at_ns = self.surroundings.clock.now_ns();
             blob.versions.push(BlobVersion { number, created_at_ns, data: request.data.clone() });
             (blob.version, blob.on_change) = (number, on_change.clone());
-            Ok(put_in_force(view, blob))
+            Ok(put_in_force(view, blob, true))
         })
         .await
         .map(Answer::into)
@@ -67,10 +70,10 @@ impl ControlService {
             let mut blob = Blob::clone(&*refs::blob(view, request.kind(), &request.r#ref)?);
             let number = earlier(&blob, request.version)?;
             if number == blob.version {
-                return Ok(unchanged(&blob));
+                return Ok(again_in_force(view, blob));
             }
             (blob.version, blob.on_change) = (number, String::new());
-            Ok(put_in_force(view, blob))
+            Ok(put_in_force(view, blob, true))
         })
         .await
         .map(Answer::into)
@@ -119,15 +122,21 @@ fn unchanged(blob: &Blob) -> Decision {
     (Vec::new(), Answer { version: blob.version, service_ids: Vec::new() })
 }
 
+/// Gives the version that was in force already to services that have been rolled back to another one.
+fn again_in_force(view: &View, blob: Blob) -> Decision {
+    let nothing = unchanged(&blob);
+    Some(put_in_force(view, blob, false)).filter(|(_, answer)| !answer.service_ids.is_empty()).unwrap_or(nothing)
+}
+
 /// Gives the version that is in force now to every service that has another one: an update as any other, which can be
 /// paused, and rolled back.
-fn put_in_force(view: &View, mut blob: Blob) -> Decision {
+fn put_in_force(view: &View, mut blob: Blob, is_new: bool) -> Decision {
     let mut answer = Answer { version: blob.version, service_ids: Vec::new() };
     let mut actions = Vec::new();
     let mut needed = BTreeSet::new();
     for stored in view.services().values().filter(|service| !service.pending_delete) {
         let mut wanted = stored.spec.clone();
-        let mut has_other = blob.on_change == RESTART && follows(&wanted.task.container, &blob.id);
+        let mut has_other = is_new && blob.on_change == RESTART && follows(&wanted.task.container, &blob.id);
         wanted.task.force_update += u64::from(has_other);
         for reference in pinned(&mut wanted.task.container, &blob.id) {
             has_other |= reference.version != blob.version;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{
     Annotations, Autoscale, AutoscaleStatus, Balance, Dependency, EndpointMode, JobStatus, Meta, NetworkId, Overlap,
-    Phase, PortProtocol, PublishMode, Rebalance, ReplicatedJob, ServiceId, TaskSpec, UpdateConfig, UpdateState,
-    blob_references,
+    Phase, PortProtocol, PublishMode, Rebalance, ReplicatedJob, ServiceId, TaskSpec, UpdateConfig, UpdateFailureAction,
+    UpdateState, blob_references,
 };
 
 /// Longest specification of a service, in bytes: it is in the log with every change, and each task has a copy.
@@ -217,6 +217,16 @@ impl Service {
     /// Whether its tasks join the network.
     pub(crate) fn is_on(&self, network_id: &str) -> bool {
         self.spec.task.networks.iter().any(|network| network.target == *network_id)
+    }
+
+    /// The same, or whether they will if its update fails, and is taken back without anybody to be asked.
+    pub(crate) fn needs_network(&self, network_id: &str) -> bool {
+        let is_undone = |spec: &ServiceSpec| {
+            spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback)
+        };
+        let previous = self.previous_spec.iter().filter(|_| self.phase() != Phase::Idle && is_undone(&self.spec));
+        self.is_on(network_id)
+            || previous.flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
     }
 
     /// Whether its tasks need the secret or config, or will if its update is taken back.

@@ -280,7 +280,14 @@ impl Swarm {
                 "{name}: scale can only be used with replicated or replicated-job mode"
             ))),
         });
-        Ok(Changed { id: scaled.await?.id, warnings: Vec::new() })
+        let scaled = scaled.await?;
+        let limits =
+            scaled.spec.and_then(|spec| spec.autoscale).map(|limits| limits.min_replicas..=limits.max_replicas);
+        let warning = limits.filter(|limits| !limits.contains(&replicas)).map(|limits| {
+            let (least, most) = limits.into_inner();
+            format!("{name} keeps between {least} and {most} tasks: change that by --autoscale-min and --autoscale-max")
+        });
+        Ok(Changed { id: scaled.id, warnings: warning.into_iter().collect() })
     }
 
     /// Leads a service's last change forwards or back.

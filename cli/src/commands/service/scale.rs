@@ -37,6 +37,7 @@ pub(crate) fn run(node: &Node, args: &Scale) -> Result<i32> {
             match swarm.scale_service(name, replicas).await {
                 Ok(changed) => {
                     output::line(format!("{name} scaled to {replicas}"))?;
+                    changed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
                     scaled.push(changed.id);
                 }
                 Err(error) => {
