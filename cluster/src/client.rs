@@ -31,10 +31,11 @@ use crate::api::{
     RemoveJoinTokenRequest, RemoveJoinTokenResponse, RemoveNetworkRequest, RemoveNetworkResponse, RemoveNodeRequest,
     RemoveNodeResponse, RemoveServiceRequest, RemoveServiceResponse, RollBackBlobRequest, SaveSnapshotRequest,
     SaveSnapshotResponse, ServiceLogsRequest, ServiceLogsResponse, SetBlobVersionResponse, TellImagesRequest,
-    TryChangesRequest, TryChangesResponse, TunnelTarget, UnlockRequest, UnlockResponse, UpdateBlobRequest,
-    UpdateClusterRequest, UpdateClusterResponse, UpdateNodeRequest, UpdateNodeResponse, UpdateServiceRequest,
-    UpdateServiceResponse, WatchEventsRequest, WatchEventsResponse, WatchServiceRequest, WatchServiceResponse,
-    WatchSwarmRequest, WatchSwarmResponse, WatchUsageRequest, WatchUsageResponse,
+    TryChangesRequest, TryChangesResponse, TunnelTarget, UnlockRequest, UnlockResponse, UpdateAttachmentRequest,
+    UpdateAttachmentResponse, UpdateBlobRequest, UpdateClusterRequest, UpdateClusterResponse, UpdateNodeRequest,
+    UpdateNodeResponse, UpdateServiceRequest, UpdateServiceResponse, WatchEventsRequest, WatchEventsResponse,
+    WatchServiceRequest, WatchServiceResponse, WatchSwarmRequest, WatchSwarmResponse, WatchUsageRequest,
+    WatchUsageResponse,
 };
 use crate::error::Error;
 use crate::model::TunnelEnd;
@@ -287,6 +288,7 @@ calls! {
     /// Takes an address on a network for a single container of this node.
     control create_attachment(CreateAttachmentRequest) -> CreateAttachmentResponse;
     /// Gives it back.
+    control update_attachment(UpdateAttachmentRequest) -> UpdateAttachmentResponse;
     control remove_attachment(RemoveAttachmentRequest) -> RemoveAttachmentResponse;
 }
 

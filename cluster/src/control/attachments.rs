@@ -3,13 +3,14 @@
 use skep_common::ErrorKind;
 use tonic::Request;
 
-use super::{ControlService, refs};
+use super::{ControlService, refs, spec};
 use crate::api::{
     CreateAttachmentRequest, CreateAttachmentResponse, ObjectKind, RemoveAttachmentRequest, RemoveAttachmentResponse,
+    UpdateAttachmentRequest, UpdateAttachmentResponse,
 };
 use crate::error::Error;
 use crate::model::{Attachment, Network};
-use crate::store::{View, create, remove};
+use crate::store::{View, create, remove, update};
 use crate::wire::Caller;
 
 /// Docker's words where no address came in time.
@@ -57,6 +58,27 @@ impl ControlService {
         self.lent(id.as_str()).await
     }
 
+    pub(super) async fn update_attachment(
+        &self,
+        request: Request<UpdateAttachmentRequest>,
+    ) -> Result<UpdateAttachmentResponse, Error> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        let request = request.into_inner();
+        spec::check_room("a container's names", &request)?;
+        self.write(|view| {
+            let mut actions = Vec::new();
+            for stored in of_container(view, &request.container_id, &request.network_id) {
+                own_node(caller.as_ref(), &stored.node_id)?;
+                let UpdateAttachmentRequest { container_name, aliases, resting, .. } = request.clone();
+                let changed = Attachment { container_name, aliases, resting, ..stored.clone() };
+                actions.extend((changed != *stored).then(|| update(changed)));
+            }
+            Ok((actions, ()))
+        })
+        .await?;
+        Ok(UpdateAttachmentResponse {})
+    }
+
     pub(super) async fn remove_attachment(
         &self,
         request: Request<RemoveAttachmentRequest>,
@@ -64,12 +86,8 @@ impl ControlService {
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
         self.write(|view| {
-            let attachments = view.attachments().values();
             let mut actions = Vec::new();
-            for attachment in attachments.filter(|a| {
-                a.container_id == request.container_id
-                    && (request.network_id.is_empty() || a.network_id == request.network_id)
-            }) {
+            for attachment in of_container(view, &request.container_id, &request.network_id) {
                 own_node(caller.as_ref(), &attachment.node_id)?;
                 actions.push(remove(ObjectKind::Attachment, attachment.id.clone()));
             }
@@ -103,6 +121,17 @@ impl ControlService {
             attachment: attachment.map(|attachment| Attachment::clone(&attachment).into()),
         })
     }
+}
+
+/// What a container has on a network, or on all if none is named. Who was killed while he asked for an address knows the network
+/// only as his user has called it.
+fn of_container<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a Attachment> {
+    let called = refs::network(view, network).ok();
+    let is_meant = |own: &&Attachment| {
+        network.is_empty() || own.network_id == *network || called.as_ref().is_some_and(|it| it.id == own.network_id)
+    };
+    let all = view.attachments().values().map(AsRef::as_ref);
+    all.filter(|attachment: &&Attachment| attachment.container_id == container).filter(is_meant).collect()
 }
 
 /// The node that is meant: a worker speaks for itself alone.

@@ -46,10 +46,11 @@ use crate::api::{
     RemoveAttachmentResponse, RemoveBlobRequest, RemoveBlobResponse, RemoveJoinTokenRequest, RemoveJoinTokenResponse,
     RemoveNetworkRequest, RemoveNetworkResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveServiceRequest,
     RemoveServiceResponse, RollBackBlobRequest, SaveSnapshotRequest, SaveSnapshotResponse, ServiceLogsRequest,
-    ServiceLogsResponse, SetBlobVersionResponse, TryChangesRequest, TryChangesResponse, TunnelPart, UpdateBlobRequest,
-    UpdateClusterRequest, UpdateClusterResponse, UpdateNodeRequest, UpdateNodeResponse, UpdateServiceRequest,
-    UpdateServiceResponse, WatchEventsRequest, WatchEventsResponse, WatchServiceRequest, WatchServiceResponse,
-    WatchSwarmRequest, WatchSwarmResponse, WatchUsageRequest, WatchUsageResponse,
+    ServiceLogsResponse, SetBlobVersionResponse, TryChangesRequest, TryChangesResponse, TunnelPart,
+    UpdateAttachmentRequest, UpdateAttachmentResponse, UpdateBlobRequest, UpdateClusterRequest, UpdateClusterResponse,
+    UpdateNodeRequest, UpdateNodeResponse, UpdateServiceRequest, UpdateServiceResponse, WatchEventsRequest,
+    WatchEventsResponse, WatchServiceRequest, WatchServiceResponse, WatchSwarmRequest, WatchSwarmResponse,
+    WatchUsageRequest, WatchUsageResponse,
 };
 use crate::ca::Outside;
 use crate::error::Error;
@@ -275,6 +276,7 @@ delegate! {
     update_blob(UpdateBlobRequest) -> SetBlobVersionResponse;
     roll_back_blob(RollBackBlobRequest) -> SetBlobVersionResponse;
     create_attachment(CreateAttachmentRequest) -> CreateAttachmentResponse;
+    update_attachment(UpdateAttachmentRequest) -> UpdateAttachmentResponse;
     remove_attachment(RemoveAttachmentRequest) -> RemoveAttachmentResponse;
 }
 

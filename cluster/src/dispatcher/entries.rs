@@ -127,7 +127,7 @@ impl Entries<'_> {
             address: bare(&attachment.address),
             node_id: attachment.node_id.clone(),
             serving: true,
-            names: names.filter(|n| !n.is_empty()).cloned().collect(),
+            names: names.filter(|name| !name.is_empty() && !attachment.resting).cloned().collect(),
             ..NetworkEndpoint::default()
         });
     }

@@ -23,6 +23,8 @@ pub struct Attachment {
     pub address: String,
     /// Why no address could be given ("" when one could or none was tried yet).
     pub allocation_error: String,
+    /// Its container does not run: it keeps its address, and no name leads there.
+    pub resting: bool,
 }
 
 impl Attachment {

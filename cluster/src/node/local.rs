@@ -301,7 +301,8 @@ impl Entrance {
                 Err(never) => match never {},
             };
         }
-        let attachment = path.ends_with("/CreateAttachment") || path.ends_with("/RemoveAttachment");
+        let attachment =
+            ["/CreateAttachment", "/UpdateAttachment", "/RemoveAttachment"].iter().any(|call| path.ends_with(call));
         let is_control = path.starts_with("/skep.v1.Control/") || path.starts_with("/skep.v1.Images/");
         if !is_control {
             return Err(Status::unimplemented(format!("unknown method {path}")));

@@ -34,7 +34,7 @@ pub(crate) fn rule(path: &str) -> Option<(Access, Place)> {
             | "SignOff",
         )
         | ("LogBroker", "ListenSubscriptions" | "PublishLogs" | "ServeTunnel")
-        | ("Control", "CreateAttachment" | "RemoveAttachment") => (Access::Node, Place::Leader),
+        | ("Control", "CreateAttachment" | "UpdateAttachment" | "RemoveAttachment") => (Access::Node, Place::Leader),
         ("Raft", "AppendEntries" | "Vote" | "PreVote" | "InstallSnapshot") => (Access::Manager, Place::Here),
         ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, Place::Leader),
         // By every node, at a port of its own.

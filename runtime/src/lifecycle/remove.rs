@@ -11,7 +11,7 @@ use crate::files;
 use crate::kernel::quota;
 use crate::lifecycle::stop::KILL_PATIENCE;
 use crate::records::allowed::Verb;
-use crate::records::config::{ContainerRecord, MountType};
+use crate::records::config::{ContainerRecord, MountType, NetworkMode};
 use crate::runtime::Runtime;
 use crate::streams::ahead;
 use crate::streams::control::Request;
@@ -110,7 +110,12 @@ impl Runtime {
         let old = std::mem::replace(&mut record.name, new.to_owned());
         files::store(&self.paths(id).record(), &record)?;
         self.journal().container(&record, "rename", &[("oldName", &format!("/{old}"))]);
-        self.release_name(&old, id)
+        self.release_name(&old, id)?;
+        // Its neighbours find it by its name.
+        match state.status.is_active() && record.config.network == NetworkMode::Endpoints {
+            true => self.join_networks(&record).map(drop),
+            false => Ok(()),
+        }
     }
 
     /// Removes a container's files; what a killed predecessor began is carried on as it was meant.

@@ -186,3 +186,52 @@ fn more_tasks_than_fit_into_a_udp_message() {
     });
     one.skep(&["rm", "-f", "client"]).ok();
 }
+
+#[test]
+fn names_lead_to_containers_that_run_and_are_called_so() {
+    let lab = Lab::new(2).unwrap();
+    let (one, two) = (lab.node(1), lab.node(2));
+    swarm::form(&lab, 1);
+    one.skep(&["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.31.0.0/24", "wide"]).ok();
+    two.skep(&["network", "create", "--subnet", "10.32.0.0/24", "near"]).ok();
+    for (asking, network, subnet) in [(one, "wide", "10.31.0."), (two, "near", "10.32.0.")] {
+        let is_unknown = |name: &str| {
+            wait_until(Duration::from_secs(20), &format!("{name} to lead nowhere on {network}"), || {
+                let found = lookup(asking, "asking", name);
+                found.is_empty().then_some(()).ok_or(format!("{found:?}"))
+            });
+        };
+        sleeper(asking, &["--name", "asking", "--network", network]);
+        sleeper(two, &["--name", "old", "--network", network, "--network-alias", "pal"]);
+        let address = wait_lookup(asking, "asking", "old", subnet);
+        two.skep(&["rename", "old", "new"]).ok();
+        assert_eq!(wait_lookup(asking, "asking", "new", subnet), address);
+        is_unknown("old");
+        two.skep(&["kill", "new"]).ok();
+        is_unknown("new");
+        is_unknown("pal");
+        two.skep(&["start", "new"]).ok();
+        wait_lookup(asking, "asking", "pal", subnet);
+        two.skep(&["rm", "-f", "new"]).ok();
+        asking.skep(&["rm", "-f", "asking"]).ok();
+    }
+    // Nobody is there to give back the address of who removes himself.
+    for _ in 0..2 {
+        wait_until(Duration::from_secs(20), "the address to be free", || {
+            let said = two.skep(&["run", "-d", "--rm", "--network", "wide", "--ip", "10.31.0.77", "busybox", "true"]);
+            (said.code == 0).then_some(()).ok_or(said.to_string())
+        });
+    }
+    // Nor that of a command that was killed before it knew the network's id, and before there was a container.
+    let id = two.skep(&["create", "--network", "wide", "busybox", "true"]).ok();
+    let leases = two.root.join("leases");
+    let marker = |network: &str| leases.join(format!("{id}.{network}"));
+    let network = one.skep(&["network", "inspect", "--format", "{{.Id}}", "wide"]).ok();
+    std::fs::rename(marker(&network), marker("wide")).unwrap();
+    std::fs::remove_dir_all(two.root.join("containers").join(&id)).unwrap();
+    std::fs::File::open(marker("wide")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    wait_until(Duration::from_secs(60), "the network to be free", || {
+        let said = one.skep(&["network", "rm", "wide"]);
+        (said.code == 0).then_some(()).ok_or(said.to_string())
+    });
+}

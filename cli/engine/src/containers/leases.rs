@@ -7,8 +7,10 @@
 //! The lease is made before the container and given back when it is removed. Where that did not happen (the command
 //! was killed, the container removed itself, no manager answered), `janitor`, in the agent, does it.
 
+mod janitor;
+
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use skep_cluster::api::{CreateAttachmentRequest, RemoveAttachmentRequest};
@@ -17,6 +19,7 @@ use skep_net::Net;
 use skep_runtime::Runtime;
 use skep_runtime::config::{ContainerConfig, ContainerRecord, EndpointConfig, NetworkMode};
 
+pub(crate) use self::janitor::janitor;
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
@@ -25,11 +28,8 @@ use crate::networks::Meant;
 /// How long a network may take to come to this node.
 const ARRIVAL_PATIENCE: Duration = Duration::from_secs(30);
 
-/// How often the agent looks for leases that nobody uses.
-const JANITOR_PERIOD: Duration = Duration::from_secs(30);
-
 /// One address lent to one container.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease {
     container: String,
     network: String,
@@ -69,11 +69,11 @@ impl Engine {
     ) -> Result<Vec<Lease>> {
         let id: String = config.id.get_or_insert_with(random_id).clone();
         let name = config.name.clone().unwrap_or_else(|| short_id(&id).to_owned());
-        let others: Vec<String> = config.hostname.iter().cloned().chain([short_id(&id).to_owned()]).collect();
+        let hostname = config.hostname.clone();
         let mut leases = Vec::new();
         for index in overlays {
             let Some(endpoint) = config.endpoints.get_mut(*index) else { continue };
-            match self.lease_one(runtime, &id, &name, &others, endpoint).await {
+            match self.lease_one(runtime, &id, &name, hostname.as_deref(), endpoint).await {
                 Ok(lease) => leases.extend(lease),
                 Err(error) => {
                     self.release(&leases).await;
@@ -84,14 +84,13 @@ impl Engine {
         Ok(leases)
     }
 
-    /// `None` for an endpoint that turns out to be on a network of this machine. The container is found by `others`, too, as it
-    /// is on one of those.
+    /// `None` for an endpoint that turns out to be on a network of this machine.
     async fn lease_one(
         &self,
         runtime: &Runtime,
         id: &str,
         name: &str,
-        others: &[String],
+        hostname: Option<&str>,
         endpoint: &mut EndpointConfig,
     ) -> Result<Option<Lease>> {
         if runtime.net().networks().get(&endpoint.network).is_ok()
@@ -105,13 +104,12 @@ impl Engine {
         std::fs::create_dir_all(marker.parent().unwrap_or(&marker))
             .and_then(|()| std::fs::write(&marker, ""))
             .map_err(Error::file("write", &marker))?;
-        let aliases: BTreeSet<&String> = endpoint.aliases.iter().chain(others).filter(|alias| *alias != name).collect();
         let request = CreateAttachmentRequest {
             network_ref: endpoint.network.clone(),
             node_id: String::new(),
             container_id: id.to_owned(),
             container_name: name.to_owned(),
-            aliases: aliases.into_iter().cloned().collect(),
+            aliases: aliases(id, name, hostname, endpoint),
             address: endpoint.address.map(|address| address.to_string()).unwrap_or_default(),
         };
         let answer = match client.create_attachment(request).await {
@@ -132,7 +130,11 @@ impl Engine {
         let address = answer.attachment.unwrap_or_default().address;
         let address = address.split('/').next().unwrap_or_default();
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
-        std::fs::rename(&marker, lease.marker(self)).map_err(Error::file("rename", &marker))?;
+        // Not renamed: another command may be lent the same, and have done so.
+        std::fs::write(lease.marker(self), "").map_err(Error::file("write", &lease.marker(self)))?;
+        if marker != lease.marker(self) {
+            std::fs::remove_file(&marker).ok();
+        }
         let Ok(address) = address.parse() else {
             let words = format!("the swarm lent the address {address:?} on {network_name}");
             return Err(Error::new(ErrorKind::Internal, words));
@@ -174,6 +176,13 @@ impl Engine {
     }
 }
 
+/// By what a container is found besides its name, as it is on this machine's networks.
+fn aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &EndpointConfig) -> Vec<String> {
+    let all = endpoint.aliases.iter().map(String::as_str).chain(hostname).chain([short_id(id)]);
+    let others: BTreeSet<&str> = all.filter(|alias| *alias != name).collect();
+    others.into_iter().map(str::to_owned).collect()
+}
+
 fn not_found(network: &str) -> Error {
     Error::not_found(format!("network {network} not found"))
 }
@@ -198,42 +207,6 @@ impl Lease {
 
 fn directory(engine: &Engine) -> PathBuf {
     engine.roots().root.join("leases")
-}
-
-/// Gives back, again and again, what belongs to containers that are gone.
-pub(crate) async fn janitor(engine: Engine, runtime: Runtime) {
-    loop {
-        tokio::time::sleep(JANITOR_PERIOD).await;
-        let (all, runtime) = (directory(&engine), runtime.clone());
-        let gone = tokio::task::spawn_blocking(move || orphans(&all, &runtime)).await.unwrap_or_default();
-        if gone.is_empty() {
-            continue;
-        }
-        tracing::info!(leases = gone.len(), "giving back addresses of containers that are gone");
-        if let Err(error) = engine.give_back(&gone).await {
-            tracing::warn!(error = chain_of(&error), "the containers' addresses are given back later");
-        }
-    }
-}
-
-/// Leases whose container does not exist (any more), or has left the network; what is being made right now is left alone.
-fn orphans(directory: &Path, runtime: &Runtime) -> Vec<Lease> {
-    let Ok(entries) = std::fs::read_dir(directory) else { return Vec::new() };
-    let lease = |entry: std::fs::DirEntry| {
-        let age = entry.metadata().and_then(|metadata| metadata.modified()).ok()?.elapsed().ok()?;
-        let name = entry.file_name().into_string().ok()?;
-        let (container, network) = name.split_once('.')?;
-        let is_unused = age > JANITOR_PERIOD
-            && match runtime.record(container) {
-                Ok((record, _)) => {
-                    age > JANITOR_PERIOD + ARRIVAL_PATIENCE
-                        && record.config.endpoints.iter().all(|endpoint| endpoint.network != network)
-                }
-                Err(error) => error.is_not_found(),
-            };
-        is_unused.then(|| Lease { container: container.to_owned(), network: network.to_owned() })
-    };
-    entries.flatten().filter_map(lease).collect()
 }
 
 /// The leases of a container: what it is on of the swarm, unless it is the swarm's own.

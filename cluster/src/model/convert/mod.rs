@@ -104,7 +104,7 @@ mirror! { NetworkSpec { plain: [driver driver_options internal attachable ingres
 mirror! { Network { plain: [id ipam vni pending_delete allocation_error], part: [meta spec] } }
 mirror! { Blob { plain: [id template_driver versions version on_change], part: [meta annotations], kind: [kind] } }
 mirror! { Attachment {
-    plain: [id network_id node_id container_id container_name aliases address allocation_error],
+    plain: [id network_id node_id container_id container_name aliases address allocation_error resting],
     part: [meta]
 }}
 
@@ -394,6 +394,7 @@ mod tests {
             network_keys: vec![api::NetworkKey { number: 1, secret: "s".into(), made_at_ns: 3 }],
         });
         check::<Attachment, _>(api::Attachment {
+            resting: true,
             id: "a".into(),
             meta,
             network_id: "n".into(),

@@ -1,0 +1,143 @@
+//! The agent keeps what the swarm knows of this machine's containers as they are: their names, whether they run, that they are gone.
+//!
+//! It follows from the markers and the containers' records alone. The journal only says where to look sooner.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use futures::stream::{self, BoxStream, StreamExt};
+use skep_cluster::api::UpdateAttachmentRequest;
+use skep_runtime::Runtime;
+use skep_runtime::config::{ContainerRecord, EndpointConfig};
+use tokio::time::{Instant, sleep_until};
+
+use super::{ARRIVAL_PATIENCE, Lease, aliases, directory};
+use crate::blocking::aside;
+use crate::engine::Engine;
+use crate::error::{Result, chain_of};
+use crate::executor::TASK_LABEL;
+use crate::streams;
+
+/// How often all leases are looked at. One that is younger may be of a container that is being made, or about to start.
+const PERIOD: Duration = Duration::from_secs(30);
+
+/// How soon they are looked at once the agent is there, and again where no manager has answered.
+const SOON: Duration = Duration::from_secs(2);
+
+/// What has become of the container of a lease.
+enum Fate {
+    /// It is gone, or has left the network.
+    Gone,
+    /// It is so.
+    There(News),
+}
+
+/// What the swarm has to know, and when the address was lent: of one that is lent anew it knows nothing.
+type News = (UpdateAttachmentRequest, SystemTime);
+
+/// Does so for as long as the agent is there.
+pub(crate) async fn janitor(engine: Engine, runtime: Runtime) {
+    let (mut changes, mut told, mut next) = (changes(&runtime).await, BTreeMap::new(), Instant::now() + SOON);
+    loop {
+        // Cancel safe: a container is either taken or still in the stream.
+        let only = tokio::select! {
+            () = sleep_until(next) => None,
+            Some(container) = changes.next() => Some(container),
+        };
+        if only.is_none() {
+            next = Instant::now() + PERIOD;
+        }
+        if let Err(error) = look(&engine, &runtime, only, &mut told).await {
+            tracing::debug!(error = chain_of(&error), "the swarm is told of containers later");
+            if error.kind().is_retryable() {
+                next = next.min(Instant::now() + SOON);
+            }
+        }
+    }
+}
+
+/// The ids of containers with which something happens that others on their networks have to know.
+async fn changes(runtime: &Runtime) -> BoxStream<'static, String> {
+    let runtime = runtime.clone();
+    let events = match aside(move || Ok(runtime.journal().read(None, None)?)).await {
+        Ok(reader) => streams::events(reader),
+        Err(error) => {
+            tracing::warn!(error = chain_of(&error), "names on overlays follow their containers late");
+            return stream::empty().boxed();
+        }
+    };
+    let events = events.take_while(|event| std::future::ready(event.is_ok())).filter_map(async |event| {
+        let event = event.ok().filter(|event| !event.attributes.contains_key(TASK_LABEL))?;
+        ["start", "die", "rename", "destroy"].contains(&event.action.as_str()).then_some(event.id)
+    });
+    events.fuse().boxed()
+}
+
+/// Tells the swarm what is new of all containers, or of the `only` one with which something has happened.
+async fn look(
+    engine: &Engine,
+    runtime: &Runtime,
+    only: Option<String>,
+    told: &mut BTreeMap<Lease, News>,
+) -> Result<()> {
+    let (markers, runtime, container) = (directory(engine), runtime.clone(), only.clone());
+    let fates = aside(move || Ok(fates(&markers, &runtime, container.as_deref()))).await?;
+    told.retain(|lease, _| fates.contains_key(lease) || only.as_ref().is_some_and(|only| *only != lease.container));
+    let mut outcome = Ok(());
+    for (lease, fate) in fates {
+        let done = match fate {
+            Fate::Gone => engine.give_back(&[lease]).await,
+            Fate::There(news) if told.get(&lease) == Some(&news) => continue,
+            Fate::There(news) => {
+                // Without an answer it is not known which of the two they have.
+                told.remove(&lease);
+                let answer = engine.agent().await?.update_attachment(news.0.clone()).await;
+                answer.map(|_| drop(told.insert(lease, news))).map_err(Into::into)
+            }
+        };
+        match done {
+            Err(error) if error.kind().is_retryable() => return Err(error),
+            done => outcome = outcome.and(done),
+        }
+    }
+    outcome
+}
+
+/// Of the leases of which that can be said: what is being made right now is left alone.
+fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Lease, Fate> {
+    let fate = |entry: std::fs::DirEntry| {
+        let name = entry.file_name().into_string().ok()?;
+        let (container, network) = name.split_once('.').filter(|(id, _)| only.is_none_or(|only| only == *id))?;
+        let lent = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
+        let age = lent.elapsed().unwrap_or_default();
+        let is_begun = only.is_some() || age > PERIOD;
+        let fate = match runtime.record(container) {
+            Ok((record, state)) => match endpoint(&record, network) {
+                Some(endpoint) if is_begun || state.started_at.is_some() => Fate::There((
+                    UpdateAttachmentRequest {
+                        container_id: record.id.clone(),
+                        network_id: endpoint.network.clone(),
+                        container_name: record.name.clone(),
+                        aliases: aliases(&record.id, &record.name, record.config.hostname.as_deref(), endpoint),
+                        resting: !state.status.is_active(),
+                    },
+                    lent,
+                )),
+                None if age > PERIOD + ARRIVAL_PATIENCE => Fate::Gone,
+                _ => return None,
+            },
+            Err(error) if error.is_not_found() && is_begun => Fate::Gone,
+            Err(_) => return None,
+        };
+        Some((Lease { container: container.to_owned(), network: network.to_owned() }, fate))
+    };
+    std::fs::read_dir(markers).into_iter().flatten().flatten().filter_map(fate).collect()
+}
+
+/// How a container is on a network, which the marker of a killed command calls as its user has.
+fn endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
+    let is_it =
+        |own: &&EndpointConfig| own.network.starts_with(network) || own.network_name.as_deref() == Some(network);
+    record.config.endpoints.iter().filter(|own| own.overlay).find(is_it)
+}
