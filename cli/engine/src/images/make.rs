@@ -114,7 +114,8 @@ impl Engine {
         changed.apply(&request.changes)?;
         let mut draft = Draft::new(runtime.images(), None)?;
         draft.add_layer(without_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
-        let platform = request.platform.0.clone().unwrap_or_else(Platform::host);
+        // What this processor can do says nothing of what the files need.
+        let platform = request.platform.0.clone().unwrap_or_else(|| Platform { variant: None, ..Platform::host() });
         let mut document = Map::new();
         document.insert("architecture".to_owned(), platform.architecture.into());
         document.insert("os".to_owned(), platform.os.into());
