@@ -355,6 +355,12 @@ pub(crate) struct List {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] [SERVICE...]")]
 pub(crate) struct Pull {
+    /// Ignore images that can be built
+    #[arg(long)]
+    pub ignore_buildable: bool,
+    /// Pull what it can and ignores images with pull failures
+    #[arg(long)]
+    pub ignore_pull_failures: bool,
     /// Pull without printing progress information
     #[arg(short, long)]
     pub quiet: bool,
@@ -403,6 +409,9 @@ pub(crate) struct Remove {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] SERVICE [COMMAND] [ARGS...]")]
 pub(crate) struct Run {
+    /// Build image before starting container
+    #[arg(long)]
+    pub build: bool,
     /// Run container in background and print container ID
     #[arg(short, long)]
     pub detach: bool,

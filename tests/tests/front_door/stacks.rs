@@ -581,18 +581,33 @@ fn a_deploy_leads_to_what_its_file_says_whatever_was_before() {
         says("cat /word", word);
     }
     // The first subnet that the swarm would choose, and the first addresses in it.
-    says("wget -T 2 -q -O - http://10.0.0.3/", "nginx");
+    says("timeout 3 wget -q -O - http://10.0.0.3/", "nginx");
     stack.run(&["service", "rollback", "app_reader"]).ok();
     says("cat /word", "first");
     assert!(plan().contains("tasks: app_reader.1"), "{}", plan());
     stack.file("compose.yaml", &ROLLED.replace("10.0.0.3", "10.0.0.200"));
     deploy().ok();
     says("cat /word", "second");
-    says("wget -T 2 -q -O - http://10.0.0.200/", "nginx");
+    says("timeout 3 wget -q -O - http://10.0.0.200/", "nginx");
     assert!(plan().contains("Nothing changes"), "{}", plan());
     assert_eq!(deploy().ok(), "", "there is nothing to wait for");
     let taken = ["service", "create", "-d", "--network", "name=app_fixed,ip=10.0.0.200", "nginx"];
     stack.run(&taken).fails_saying(1, &["address 10.0.0.200 is already in use on network app_fixed"]);
+
+    // Who goes leaves his port to who comes, and a network its subnet.
+    let alone = |name: &str| {
+        let service = "{image: busybox, command: sleep 100000, stop_grace_period: 3s, ports: [\"8082:80\"]}";
+        format!(
+            "services: {{{name}: {service}}}\nnetworks: {{default: {{ipam: {{config: [{{subnet: 10.44.0.0/24}}]}}}}}}\n"
+        )
+    };
+    for name in ["first", "second"] {
+        stack.file("alone.yaml", &alone(name));
+        stack.run(&["stack", "deploy", "--prune", "-c", "alone.yaml", "other"]).ok();
+        swarm::wait_running(stack.node, &format!("other_{name}"), 1);
+    }
+    stack.run(&["stack", "rm", "other"]).ok();
+    stack.run(&["stack", "deploy", "-c", "alone.yaml", "other"]).ok();
 
     // What has failed is no better for being deployed again.
     let job = "services:\n  job: {image: busybox, command: 'false', restart: 'no', deploy: {mode: replicated-job}}\n";
@@ -619,4 +634,24 @@ fn volumes_without_a_name_go_with_whoever_has_them_last() {
         project.compose(removal).ok();
         assert_eq!(project.run(&["volume", "ls", "-q"]).ok(), "", "{removal:?}");
     }
+}
+
+#[test]
+fn hooks_and_pulls_of_one_machine_end_as_they_say() {
+    let lab = Lab::new(1).unwrap();
+    let text = "services:\n  a: {image: nowhere/nothing}\n  b: {image: busybox, build: .}\n";
+    let project = Project::written(&lab, "hooked", text);
+    project.compose(&["pull", "-q"]).fails_saying(1, &["nowhere/nothing"]);
+    project.run(&["image", "inspect", "busybox"]).ok();
+    project.compose(&["pull", "-q", "--ignore-pull-failures"]).ok();
+    let with = |hook: &str| {
+        format!("services:\n  a: {{image: busybox, command: sleep 100000, stop_grace_period: 0s, {hook}}}\n")
+    };
+    project.file("compose.yaml", &with("post_start: [{command: 'false'}]"));
+    for _ in 0..2 {
+        project.compose(&["up", "-d"]).fails_saying(1, &["post_start hook"]);
+    }
+    project.file("compose.yaml", &with("pre_stop: [{command: sleep 100000}]"));
+    project.compose(&["up", "-d"]).ok();
+    project.compose(&["down"]).ok();
 }

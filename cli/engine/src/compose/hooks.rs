@@ -1,5 +1,8 @@
 //! Programs that a service wants to be run in its containers once they are started, or before they stop.
 
+use std::time::Duration;
+
+use skep_cluster::model::GRACE_DEFAULT_NS;
 use skep_compose::model::{Hook, Service};
 use skep_runtime::{ExecOptions, Output, Runtime};
 
@@ -8,6 +11,9 @@ use crate::blocking::aside;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::streams::AsyncSession;
+
+/// What the last hooks have where there is no grace: they would not even be started.
+const LAST_HOOKS_MIN: Duration = Duration::from_secs(2);
 
 /// Runs them one after the other, here and in a swarm's tasks.
 ///
@@ -55,11 +61,17 @@ impl Engine {
         done.map_err(|error| error.because(format!("container {container}")))
     }
 
-    /// Those that come before a container stops; one that fails keeps nothing running.
-    pub(super) async fn run_last_hooks(&self, container: &str, service: Option<&Service>) {
-        let hooks = service.map_or(&[][..], |service| service.pre_stop.as_slice());
-        if let Err(error) = self.run_hooks(container, "pre_stop", hooks).await {
-            tracing::warn!(container, error = crate::error::chain_of(&error), "a hook failed");
+    /// Those that come before a container stops; one that fails keeps nothing running, nor one that takes longer than the grace
+    /// period. That is `seconds` if they are said, and without end if they are less than none.
+    pub(super) async fn run_last_hooks(&self, container: &str, service: Option<&Service>, seconds: Option<i64>) {
+        let Some(service) = service else { return };
+        let asked = seconds.map(|seconds| seconds.saturating_mul(1_000_000_000));
+        let grace_ns = asked.or(service.stop_grace_period.map(|time| time.0)).unwrap_or(GRACE_DEFAULT_NS);
+        let grace = u64::try_from(grace_ns).map_or(Duration::MAX, Duration::from_nanos).max(LAST_HOOKS_MIN);
+        match tokio::time::timeout(grace, self.run_hooks(container, "pre_stop", &service.pre_stop)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(container, error = crate::error::chain_of(&error), "a hook failed"),
+            Err(_) => tracing::warn!(container, "a pre_stop hook has not ended within the grace period"),
         }
     }
 }

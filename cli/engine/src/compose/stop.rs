@@ -91,7 +91,7 @@ impl Engine {
         news: Tell<'_>,
     ) -> Result<()> {
         if member.is_running() {
-            self.run_last_hooks(&member.container.id, project.services.get(&member.service)).await;
+            self.run_last_hooks(&member.container.id, project.services.get(&member.service), timeout).await;
         }
         let (engine, id) = (self.clone(), member.container.id.clone());
         let options = StopOptions { signal: None, timeout };

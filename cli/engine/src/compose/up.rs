@@ -388,7 +388,13 @@ impl Engine {
         let (engine, started) = (self.clone(), name.to_owned());
         aside(move || engine.start_container(&started)).await?;
         tell(news, "Container", name, "Started");
-        self.run_hooks(name, "post_start", hooks).await
+        let done = self.run_hooks(name, "post_start", hooks).await;
+        if done.is_err() {
+            // Else the next command would take it for done.
+            let (engine, failed) = (self.clone(), name.to_owned());
+            aside(move || engine.stop_container(&failed, &skep_runtime::StopOptions::default())).await.ok();
+        }
+        done
     }
 
     /// Waits until every container of a service is what another one needs; [`Condition::Started`] is healthy where it can be.

@@ -1,8 +1,10 @@
 //! Carrying a plan out, step by step.
 
 use std::fmt;
+use std::time::Duration;
 
 use skep_image::PullOptions;
+use tokio::time::Instant;
 
 use super::DeployStack;
 use super::plan::{Action, Asked, Kind, Plan, Step};
@@ -15,6 +17,9 @@ use crate::error::{Error, Result};
 use crate::services::edit::Edit;
 use crate::services::image::Pinning;
 use crate::swarm::Swarm;
+
+/// How long the tasks of a stack that was removed may take to leave its networks.
+const REMOVAL_PATIENCE: Duration = Duration::from_secs(120);
 
 /// What is being done, in docker's words.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,7 +102,13 @@ impl Swarm {
         match &step.asked {
             Asked::Network(request) => {
                 tell(Told::new("Creating", Kind::Network, &step.name));
-                self.engine().create_network(request).await?;
+                // The managers wait a while each time for one with its addresses that is being removed.
+                let deadline = Instant::now() + REMOVAL_PATIENCE;
+                while let Err(error) = self.engine().create_network(request).await {
+                    if error.kind() != ErrorKind::InUse || Instant::now() > deadline {
+                        return Err(error);
+                    }
+                }
             }
             Asked::Blob(kind, spec, None) => {
                 tell(Told::new("Creating", step.kind, &step.name));

@@ -260,6 +260,11 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
         let present = state.blobs(kind).get(spec.name.as_deref().unwrap_or_default());
         plan.steps.push(blob(kind, spec, present));
     }
+    // First: others may be going to have their ports and addresses.
+    for name in left {
+        let id = state.services.get(&name).map(|service| service.id.clone()).unwrap_or_default();
+        plan.steps.push(step(Kind::Service, name, Action::Remove, Asked::Removal(id)));
+    }
     for spec in wanted.services {
         let name = spec.name.clone().unwrap_or_default();
         match state.services.get(&name) {
@@ -278,10 +283,6 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
                 None => plan.unchanged.push(name),
             },
         }
-    }
-    for name in left {
-        let id = state.services.get(&name).map(|service| service.id.clone()).unwrap_or_default();
-        plan.steps.push(step(Kind::Service, name, Action::Remove, Asked::Removal(id)));
     }
     Ok(plan)
 }
@@ -467,9 +468,9 @@ mod tests {
         let mut plan = planned(&text, &state, true);
         plan.compared(vec![second(&[])]);
         let steps: Vec<_> = plan.steps.iter().map(|step| (step.action, step.name.as_str())).collect();
-        let expected = [(Action::Update, "app_page"), (Action::Update, "app_web"), (Action::Remove, "app_db")];
+        let expected = [(Action::Update, "app_page"), (Action::Remove, "app_db"), (Action::Update, "app_web")];
         assert_eq!(steps, expected);
-        let fields: Vec<&str> = plan.steps[1].changes.iter().map(|change| change.field.as_str()).collect();
+        let fields: Vec<&str> = plan.steps[2].changes.iter().map(|change| change.field.as_str()).collect();
         assert_eq!(fields, ["TaskTemplate.ContainerSpec.Env", "After"]);
         assert_eq!(plan.steps[0].changes[0].after, "bye");
         let keeping = planned(&text, &state, false);

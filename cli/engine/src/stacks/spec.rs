@@ -493,7 +493,7 @@ mod tests {
         let container = &spec["TaskTemplate"]["ContainerSpec"];
         assert_eq!(container["Labels"], json!({"a": "b", "com.docker.stack.namespace": "app"}));
         assert_eq!(spec["Mode"], json!({"Replicated": {"Replicas": 2}}));
-        let network = json!([{"Target": "app_default", "Aliases": ["web"]}]);
+        let network = json!([{"Target": "app_default", "Aliases": ["web"], "VirtualAddress": ""}]);
         assert_eq!(spec["TaskTemplate"]["Networks"], network);
         assert_eq!(spec["EndpointSpec"]["Ports"][0]["PublishedPort"], 8080);
         assert!(warnings.is_empty());

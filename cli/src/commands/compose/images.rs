@@ -17,7 +17,7 @@ use crate::args::compose::{Build, Pull};
 use crate::args::{Command, usage};
 use crate::commands::image;
 use crate::context::Node;
-use crate::defaults;
+use crate::{defaults, failure};
 
 /// When the images of a project that is to be up are had.
 #[derive(Debug, Default)]
@@ -45,21 +45,29 @@ pub(super) fn build(node: &Node, project: &Project, args: &Build) -> Result<i32>
 
 /// `compose pull`
 pub(super) fn pull(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
+    let mut code = 0;
     for key in project.selected(&args.services, false).map_err(|error| anyhow!(error))? {
-        let Some(service) = project.services.get(key) else { continue };
-        if let Service { image: Some(image), build: None, platform, .. } = service {
-            let platform = PlatformChoice::read(platform.as_deref())?;
-            let is_left = match ImagePolicy::of(service).map_err(Error::msg)? {
-                Some(ImagePolicy::Never | ImagePolicy::Build) => true,
-                Some(ImagePolicy::Missing) => node.engine().has_image(image, &platform, PullPolicy::Missing)?,
-                _ => false,
-            };
-            if !is_left {
-                image::pull::for_container(node, image, &platform, args.quiet)?;
-            }
+        let Some(service @ Service { image: Some(image), .. }) = project.services.get(key) else { continue };
+        let platform = PlatformChoice::read(service.platform.as_deref())?;
+        let is_left = match ImagePolicy::of(service).map_err(Error::msg)? {
+            _ if args.ignore_buildable && service.build.is_some() => true,
+            Some(ImagePolicy::Never | ImagePolicy::Build) => true,
+            Some(ImagePolicy::Missing) => node.engine().has_image(image, &platform, PullPolicy::Missing)?,
+            _ => false,
+        };
+        if is_left {
+            continue;
+        }
+        let Err(error) = image::pull::for_container(node, image, &platform, args.quiet) else { continue };
+        let words = failure::describe(&error).message;
+        if service.build.is_some() {
+            eprintln!("WARNING: the image of {key} has to be built, by `skep compose build {key}`: {words}");
+        } else {
+            eprintln!("{words}");
+            code = i32::from(!args.ignore_pull_failures);
         }
     }
-    Ok(0)
+    Ok(code)
 }
 
 /// Sees to it that the images of services are here.

@@ -60,7 +60,7 @@ pub(super) fn run(node: &Node, project: &Project, args: Run) -> Result<i32> {
     }
     let service = args.words.first().cloned().unwrap_or_default();
     let services = project.selected(std::slice::from_ref(&service), !args.no_deps).map_err(|error| anyhow!(error))?;
-    images::have(node, project, &services, &Fresh::default())?;
+    images::have(node, project, &services, &Fresh { builds: args.build, ..Fresh::default() })?;
     let streams = Attach { stdin: !args.detach, stdout: !args.detach, stderr: !args.detach };
     let made = context::block_on(async {
         let engine = node.engine();
