@@ -73,6 +73,12 @@ impl NetPaths {
         self.run_root.join("dns").join(format!("{network}.json"))
     }
 
+    /// The record file that a resolver asks after that of an overlay: the single containers that this machine has there right
+    /// now, whatever the managers have heard of them.
+    pub fn dns_records_here(&self, network: &NetworkId) -> PathBuf {
+        self.run_root.join("dns").join(format!("{network}.here"))
+    }
+
     pub(crate) fn sandboxes(&self) -> PathBuf {
         self.run_root.join("net/sandboxes")
     }

@@ -531,15 +531,20 @@ impl Net {
         }
     }
 
-    /// Writes the names of every local network that one of these records is on.
+    /// Writes the names that this machine has on every network that one of these records is on.
     fn write_local_names<'a>(&self, state: &State, records: impl Iterator<Item = &'a SandboxRecord>) -> Result<()> {
-        let legs = records.flat_map(|record| &record.sandbox.endpoints).filter(|leg| !leg.overlay);
-        let mut touched: Vec<&NetworkId> = legs.map(|leg| &leg.network).collect();
-        touched.sort();
-        touched.dedup();
-        for network in touched.into_iter().filter_map(|id| state.networks.get(id)).filter(|network| network.has_names())
-        {
-            records::store(&self.paths.dns_records(&network.id), &plan::names_of::local(state, network))?;
+        let legs = records.flat_map(|record| &record.sandbox.endpoints);
+        let touched: BTreeSet<(&NetworkId, bool)> = legs.map(|leg| (&leg.network, leg.overlay)).collect();
+        for (id, is_overlay) in touched {
+            if is_overlay {
+                let path = self.paths.dns_records_here(id);
+                match plan::names_of::here(state, id) {
+                    Some(names) => records::store(&path, &names)?,
+                    None => remove_replaced(&path)?,
+                }
+            } else if let Some(network) = state.networks.get(id).filter(|network| network.has_names()) {
+                records::store(&self.paths.dns_records(id), &plan::names_of::local(state, network))?;
+            }
         }
         Ok(())
     }

@@ -6,8 +6,10 @@ use ipnet::{IpNet, Ipv6Net};
 
 use super::Residents;
 use crate::dns::records::RecordFile;
+use crate::ids::NetworkId;
 use crate::intent::{OverlayIntent, ServiceIntent};
 use crate::ipv6;
+use crate::results::Endpoint;
 use crate::state::State;
 use crate::store::NetworkDefinition;
 
@@ -18,14 +20,28 @@ pub(crate) fn local(state: &State, network: &NetworkDefinition) -> RecordFile {
         return file;
     }
     file.subnets = subnets(network);
+    add_containers(&mut file, state, |leg| leg.network == network.id);
+    file
+}
+
+/// This machine's single containers on an overlay, if it has any. Whether a task is to be found, only the managers know.
+pub(crate) fn here(state: &State, network: &NetworkId) -> Option<RecordFile> {
+    let node = state.node.as_ref()?;
+    let mut file = RecordFile::new(&node.overlay(network)?.name);
+    let is_single =
+        |leg: &Endpoint| node.intent.endpoint(network, leg.address.addr()).is_some_and(|it| it.service.is_none());
+    add_containers(&mut file, state, |leg| leg.network == *network && is_single(leg));
+    (!file.records.is_empty()).then_some(file)
+}
+
+fn add_containers(file: &mut RecordFile, state: &State, is_meant: impl Fn(&Endpoint) -> bool) {
     for record in state.records() {
-        for leg in record.sandbox.endpoints.iter().filter(|leg| leg.network == network.id) {
+        for leg in record.sandbox.endpoints.iter().filter(|leg| is_meant(leg)) {
             for name in std::iter::once(&record.intent.name).chain(&leg.aliases) {
                 leg.addresses().for_each(|address| file.add(name, address));
             }
         }
     }
-    file
 }
 
 /// Those of a network's subnets that are this machine's alone: on a link of the host, others may know who has an address.

@@ -61,8 +61,10 @@ impl Joined {
 
     /// The settings of the container's name server.
     pub(crate) fn dns_settings(&self, net: &Net, config: &ContainerConfig) -> DnsSettings {
+        let overlays = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints).filter(|leg| leg.overlay);
+        let here = overlays.map(|leg| net.paths().dns_records_here(&leg.network));
         DnsSettings {
-            record_files: self.named.iter().map(|network| net.paths().dns_records(network)).collect(),
+            record_files: self.named.iter().map(|network| net.paths().dns_records(network)).chain(here).collect(),
             servers: match self.internal {
                 true => Vec::new(),
                 false => config.dns.iter().map(|address| SocketAddr::new(*address, 53)).collect(),

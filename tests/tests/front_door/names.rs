@@ -215,6 +215,20 @@ fn names_lead_to_containers_that_run_and_are_called_so() {
         two.skep(&["rm", "-f", "new"]).ok();
         asking.skep(&["rm", "-f", "asking"]).ok();
     }
+    // On its own node a container is found from its first moment on, whether a manager has heard of it or not.
+    sleeper(two, &["--name", "asking", "--network", "wide"]);
+    sleeper(two, &["--name", "again", "--network", "wide"]);
+    wait_lookup(two, "asking", "again", "10.31.0.");
+    two.skep(&["kill", "again"]).ok();
+    wait_until(Duration::from_secs(20), "it to be missing", || {
+        let found = lookup(two, "asking", "again");
+        found.is_empty().then_some(()).ok_or(format!("{found:?}"))
+    });
+    two.namespace.tool(&["ip", "route", "add", "blackhole", &one.address.to_string()]).unwrap();
+    two.skep(&["start", "again"]).ok();
+    assert_eq!(lookup(two, "asking", "again").len(), 1);
+    two.namespace.tool(&["ip", "route", "del", "blackhole", &one.address.to_string()]).unwrap();
+    two.skep(&["rm", "-f", "asking", "again"]).ok();
     // Nobody is there to give back the address of who removes himself.
     for _ in 0..2 {
         wait_until(Duration::from_secs(20), "the address to be free", || {

@@ -22,8 +22,16 @@ use crate::streams;
 /// How often all leases are looked at. One that is younger may be of a container that is being made, or about to start.
 const PERIOD: Duration = Duration::from_secs(30);
 
-/// How soon they are looked at once the agent is there, and again where no manager has answered.
+/// How soon they are looked at once the agent is there or a container has ended, and again where no manager has answered.
 const SOON: Duration = Duration::from_secs(2);
+
+/// What has happened to a container that others on its networks have to know.
+enum Change {
+    /// One runs no more.
+    Ended,
+    /// The one with this id runs, has another name, or is gone.
+    Other(String),
+}
 
 /// What has become of the container of a lease.
 enum Fate {
@@ -40,10 +48,17 @@ type News = (UpdateAttachmentRequest, SystemTime);
 pub(crate) async fn janitor(engine: Engine, runtime: Runtime) {
     let (mut changes, mut told, mut next) = (changes(&runtime).await, BTreeMap::new(), Instant::now() + SOON);
     loop {
-        // Cancel safe: a container is either taken or still in the stream.
+        // Cancel safe: a change is either taken or still in the stream.
         let only = tokio::select! {
             () = sleep_until(next) => None,
-            Some(container) = changes.next() => Some(container),
+            Some(change) = changes.next() => match change {
+                Change::Other(container) => Some(container),
+                // One that is started again at once is never missing on other nodes.
+                Change::Ended => {
+                    next = next.min(Instant::now() + SOON);
+                    continue;
+                }
+            },
         };
         if only.is_none() {
             next = Instant::now() + PERIOD;
@@ -57,8 +72,8 @@ pub(crate) async fn janitor(engine: Engine, runtime: Runtime) {
     }
 }
 
-/// The ids of containers with which something happens that others on their networks have to know.
-async fn changes(runtime: &Runtime) -> BoxStream<'static, String> {
+/// From now on, of all containers but the swarm's own.
+async fn changes(runtime: &Runtime) -> BoxStream<'static, Change> {
     let runtime = runtime.clone();
     let events = match aside(move || Ok(runtime.journal().read(None, None)?)).await {
         Ok(reader) => streams::events(reader),
@@ -69,7 +84,11 @@ async fn changes(runtime: &Runtime) -> BoxStream<'static, String> {
     };
     let events = events.take_while(|event| std::future::ready(event.is_ok())).filter_map(async |event| {
         let event = event.ok().filter(|event| !event.attributes.contains_key(TASK_LABEL))?;
-        ["start", "die", "rename", "destroy"].contains(&event.action.as_str()).then_some(event.id)
+        match event.action.as_str() {
+            "die" => Some(Change::Ended),
+            "start" | "rename" | "destroy" => Some(Change::Other(event.id)),
+            _ => None,
+        }
     });
     events.fuse().boxed()
 }
