@@ -609,6 +609,15 @@ fn a_deploy_leads_to_what_its_file_says_whatever_was_before() {
     stack.run(&["stack", "rm", "other"]).ok();
     stack.run(&["stack", "deploy", "-c", "alone.yaml", "other"]).ok();
 
+    // Nobody waits for a task that has done its work.
+    stack.file("compose.yaml", "services: {once: {image: busybox, command: 'true', restart: on-failure}}\n");
+    stack.run(&["stack", "deploy", "-c", "compose.yaml", "app"]).ok();
+    wait_until(Duration::from_secs(30), "it to be done", || {
+        let state = stack.run(&["service", "ps", "--format", "{{.CurrentState}}", "app_once"]).ok();
+        state.starts_with("Complete").then_some(()).ok_or(state)
+    });
+    deploy().ok();
+
     // What has failed is no better for being deployed again.
     let job = "services:\n  job: {image: busybox, command: 'false', restart: 'no', deploy: {mode: replicated-job}}\n";
     stack.file("compose.yaml", job);
@@ -629,11 +638,22 @@ fn volumes_without_a_name_go_with_whoever_has_them_last() {
     let project = Project::written(&lab, "kept", text);
     for removal in [&["down", "-v"][..], &["rm", "-fsv"]] {
         project.compose(&["up", "-d"]).ok();
-        project.compose(&["up", "-d", "--force-recreate"]).ok();
+        for _ in 0..2 {
+            project.compose(&["up", "-d", "--force-recreate"]).ok();
+        }
         assert_eq!(project.run(&["volume", "ls", "-q"]).ok().lines().count(), 1);
         project.compose(removal).ok();
         assert_eq!(project.run(&["volume", "ls", "-q"]).ok(), "", "{removal:?}");
     }
+    // One that was named by its id is not the project's, whatever the file says later.
+    let other = project.run(&["volume", "create"]).ok();
+    let named = text.replace("[/data]", "[\"data:/data\"]");
+    project.file("compose.yaml", &format!("{named}volumes: {{data: {{external: true, name: \"{other}\"}}}}\n"));
+    project.compose(&["up", "-d"]).ok();
+    project.file("compose.yaml", text);
+    project.compose(&["up", "-d"]).ok();
+    project.compose(&["down", "-v"]).ok();
+    assert_eq!(project.run(&["volume", "ls", "-q"]).ok(), other);
 }
 
 #[test]

@@ -40,6 +40,8 @@ pub const WORKING_DIRECTORY: &str = "com.docker.compose.project.working_dir";
 pub const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
 const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
+/// The volumes without a name that a container has from the one before it, with commas between them: skep's own.
+const INHERITED: &str = "skep.compose.inherited-volumes";
 const NETWORK: &str = "com.docker.compose.network";
 const VOLUME: &str = "com.docker.compose.volume";
 const VERSION: &str = "com.docker.compose.version";

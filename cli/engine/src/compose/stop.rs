@@ -1,11 +1,10 @@
 //! `compose stop` and `compose down`: containers in the reverse order of their dependencies, then what they needed.
 
 use futures::future::try_join_all;
-use skep_common::names;
 use skep_compose::Project;
 use skep_runtime::StopOptions;
 
-use super::{Member, PROJECT, Tell, tell};
+use super::{INHERITED, Member, PROJECT, Tell, tell};
 use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::containers::RemoveContainer;
@@ -134,9 +133,14 @@ impl Engine {
         how: RemoveContainer,
         news: Tell<'_>,
     ) -> Result<()> {
-        let mounts = member.container.mounts.iter().filter(|mount| how.volumes && mount.kind == "volume");
-        let is_named = |name: &String| !names::is_id(name) || project.volumes.values().any(|asked| asked.name == *name);
-        let nameless: Vec<String> = mounts.map(|mount| mount.name.clone()).filter(|name| !is_named(name)).collect();
+        let inherited = member.container.labels.get(INHERITED).filter(|_| how.volumes);
+        // An image that was made of a container has its labels, and the file may have given the volume a name since.
+        let is_own = |name: &&str| {
+            member.container.mounts.iter().any(|mount| mount.name == *name)
+                && project.volumes.values().all(|asked| asked.name != *name)
+        };
+        let nameless: Vec<String> =
+            inherited.into_iter().flat_map(|names| names.split(',')).filter(is_own).map(str::to_owned).collect();
         match self.remove_container(&member.container.id, how).await {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => tell(news, "Container", member.name(), "Removed"),

@@ -10,11 +10,14 @@ use skep_compose::model::{Condition, FileMount};
 use skep_compose::{Project, Source, Warning, restarts_with};
 use skep_image::Digest;
 use skep_runtime::Owner;
+use skep_runtime::config::{ContainerRecord, MountType};
 
 use super::request::{self, Which, target};
 use super::shared::{FILE_MODE, refused, replicas};
 use super::stop::grouped;
-use super::{CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, Member, Tell, VERSION, WORKING_DIRECTORY, present, tell};
+use super::{
+    CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, INHERITED, Member, Tell, VERSION, WORKING_DIRECTORY, present, tell,
+};
 use crate::blocking::{aside, look};
 use crate::containers::mounts::bind;
 use crate::containers::{CreateContainer, RemoveContainer};
@@ -308,6 +311,11 @@ impl Engine {
             let is_of_image = is_there(&image.config.volumes) && !is_there(&covered);
             inherit(mounts, &volume.name, &volume.destination, is_of_image);
         }
+        let mut own = made_for(&self.runtime()?.record(old)?.0);
+        own.retain(|name| mounts.iter().any(|mount| mount.source == *name));
+        if !own.is_empty() {
+            request.body.config.labels.get_or_insert_default().insert(INHERITED.to_owned(), own.join(","));
+        }
         Ok(request)
     }
 
@@ -472,6 +480,16 @@ fn asks_fixed_address(request: &CreateContainer) -> bool {
     let endpoints = request.body.networking_config.iter().flat_map(|asked| &asked.endpoints_config);
     let mut addresses = endpoints.flat_map(Named::iter).filter_map(|(_, endpoint)| endpoint.ipam_config.as_ref());
     addresses.any(|asked| asked.ipv4_address.is_some() || asked.ipv6_address.is_some())
+}
+
+/// The volumes that were made for a container, or for one before it. One that it names by its id is somebody else's.
+fn made_for(record: &ContainerRecord) -> Vec<String> {
+    let own = record.mounts.iter().filter(|point| point.anonymous).filter_map(|point| match &point.kind {
+        MountType::Volume { name, .. } => Some(name.as_str()),
+        _ => None,
+    });
+    let inherited = record.resolved.labels.get(INHERITED).into_iter().flat_map(|names| names.split(','));
+    own.chain(inherited).map(str::to_owned).collect()
 }
 
 /// Mounts the volume of the container before where there is to be one without a name, be it only for the image.

@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{WatchServiceRequest, WatchServiceResponse};
+use skep_cluster::api::{RestartCondition, WatchServiceRequest, WatchServiceResponse};
 use skep_cluster::model::{
     MONITOR_DEFAULT_NS, Mode, Node, NodeId, Place, Service, Task, TaskId, TaskState, UpdateState, is_dirty,
 };
@@ -140,7 +140,7 @@ impl Swarm {
         .boxed())
     }
 
-    /// Those of these services for which there is something to be waited for, or to be told: the others are jobs that are done, or
+    /// Those of these services for which there is something to be waited for, or to be told: the tasks of the others are done, or
     /// have run for their monitor time already.
     ///
     /// # Errors
@@ -183,7 +183,7 @@ impl Seen {
         self.nodes.extend(message.nodes.into_iter().map(Node::from).map(|node| (node.id.clone(), node)));
     }
 
-    /// Whether who had followed it all along would have heard its last event.
+    /// Whether there is nothing left to wait for.
     fn is_settled(&self, now: Timestamp) -> bool {
         let (Some(service), mut convergence) = (&self.service, Convergence::default()) else { return false };
         let Ok(has_ended) = convergence.step(self, Instant::now(), &mut VecDeque::new()) else { return false };
@@ -193,7 +193,18 @@ impl Seen {
             timestamp(task.status.applied_at_ns)
                 .is_some_and(|since| now.duration_since(since).unsigned_abs() >= monitor)
         };
-        has_ended || convergence.converged_at.is_some() && newest_by_place(service, self).values().all(has_lasted)
+        let may_end = service.spec.task.restart.is_some_and(|policy| policy.condition != RestartCondition::Any);
+        let is_well = |task: &&Task| match task.state() {
+            TaskState::Running => task.is_wanted() && has_lasted(task),
+            state => state == TaskState::Complete && may_end,
+        };
+        let newest = newest_by_place(service, self);
+        let are_all_there = match service.spec.mode {
+            Mode::Replicated(replicas) => u64::try_from(newest.len()) == Ok(service.scaled(replicas)),
+            _ => !newest.is_empty(),
+        };
+        let is_at_rest = !service.spec.mode.is_job() && !service.phase().is_active();
+        has_ended || is_at_rest && are_all_there && newest.values().all(is_well)
     }
 }
 
