@@ -28,8 +28,9 @@ pub(crate) fn local(state: &State, network: &NetworkDefinition) -> RecordFile {
 pub(crate) fn here(state: &State, network: &NetworkId) -> Option<RecordFile> {
     let node = state.node.as_ref()?;
     let mut file = RecordFile::new(&node.overlay(network)?.name);
+    // A single one may be unheard of; a task is known before it is started.
     let is_single =
-        |leg: &Endpoint| node.intent.endpoint(network, leg.address.addr()).is_some_and(|it| it.service.is_none());
+        |leg: &Endpoint| node.intent.endpoint(network, leg.address.addr()).is_none_or(|it| it.service.is_none());
     add_containers(&mut file, state, |leg| leg.network == *network && is_single(leg));
     (!file.records.is_empty()).then_some(file)
 }
