@@ -90,6 +90,28 @@ fn nobody_takes_what_another_has_on_a_bridge() {
     });
 }
 
+#[test]
+fn tags_hide_no_claim() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let [victim, thief] = [1, 2].map(|number| connect(&machine, number, &["bridge"]));
+        let (own, target) = (&thief.endpoints[0], victim.endpoints[0].address.addr());
+        // Who asks for the victim's address by ARP tells him his own.
+        let claim = |tags: usize, address: Ipv4Addr| {
+            let head = [&[0xff; 6][..], &own.mac.0, &[0x81, 0, 0, 0].repeat(tags), &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1]];
+            let frame = [&head.concat()[..], &own.mac.0, &address.octets(), &[0; 6], &target.octets()].concat();
+            let program = format!(
+                "import socket; s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW); s.bind(('eth0', 0)); s.send(bytes({frame:?}))"
+            );
+            inside(&thief.namespace, "python3", &["-c", &program]);
+            neighbour(&victim, address.into()).contains(&own.mac.to_string())
+        };
+        assert!((0..4).all(|tags| !claim(tags, own.gateway.unwrap())));
+        assert!(claim(1, own.address.addr()), "what is his own he may claim");
+        (1..=2).for_each(|number| machine.net.disconnect(&id(number)).unwrap());
+    });
+}
+
 /// As a router does, or who holds an address together with others.
 #[test]
 fn addresses_that_are_nobodys_can_be_used() {

@@ -9,6 +9,8 @@ const META_PROTOCOL: u32 = 1;
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
+/// Tags of VLANs (IEEE 802.1Q and 802.1ad).
+const ETHERTYPES_TAGGED: [u16; 2] = [0x8100, 0x88a8];
 /// Type of a neighbour advertisement (RFC 4861, section 4.4).
 const ADVERTISEMENT: u8 = 136;
 
@@ -30,8 +32,6 @@ pub(crate) enum Claim {
 impl Claim {
     /// Matches the frames that make it.
     pub(crate) fn is_made(self) -> Rule {
-        let equals = |value: &[u8]| Expression::Compare { equal: true, value: value.to_vec() };
-        let carries = |kind: u16| vec![Expression::Meta { key: META_PROTOCOL, word: 0 }, equals(&kind.to_be_bytes())];
         match self {
             Self::Ipv4 => carries(ETHERTYPE_IPV4),
             Self::Arp => carries(ETHERTYPE_ARP),
@@ -64,6 +64,30 @@ impl Claim {
             Self::Mac => None,
         }
     }
+}
+
+/// Each matches frames with two tags. Their claims are not where rules look, and who gets them takes off all tags that name no VLAN.
+pub(crate) fn hidden() -> impl Iterator<Item = Rule> {
+    let behind = |outer| ETHERTYPES_TAGGED.map(|inner| rule([has_type(outer, 0), has_type(inner, 1)]));
+    ETHERTYPES_TAGGED.into_iter().flat_map(behind)
+}
+
+/// Matches frames with an IPv4 packet and no tag, which most are.
+pub(crate) fn plain_ipv4() -> Rule {
+    has_type(ETHERTYPE_IPV4, 0)
+}
+
+/// What the frame's own header says behind so many tags. The protocol that the kernel tells is that behind one of them, or two.
+fn has_type(kind: u16, tags: u32) -> Rule {
+    vec![payload(LINK_HEADER, 12 + 4 * tags, 2, 0), equals(&kind.to_be_bytes())]
+}
+
+fn carries(kind: u16) -> Rule {
+    vec![Expression::Meta { key: META_PROTOCOL, word: 0 }, equals(&kind.to_be_bytes())]
+}
+
+fn equals(value: &[u8]) -> Expression {
+    Expression::Compare { equal: true, value: value.to_vec() }
 }
 
 fn payload(base: u32, offset: u32, length: u32, word: u32) -> Expression {

@@ -19,7 +19,10 @@ use crate::state::{SandboxRecord, State};
 use crate::store::NetworkDefinition;
 use crate::{ports, xfrm};
 
-const BRIDGES: &str = "bridges";
+/// The set of this machine's bridges.
+pub(super) const BRIDGES: &str = "bridges";
+/// The chain that sees what comes in before anything is translated.
+pub(super) const GUARD: &str = "guard";
 /// Published on every address: protocol and port.
 const PORTS: &str = "ports";
 /// Published on one address.
@@ -101,7 +104,7 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
         Chain::base("forward", "filter", Hook::Forward, 0, forward(networks, family, treatment.forwards_for_us)),
     ]);
     if family == Family::Ipv4 {
-        chains.insert(0, Chain::base("guard", "filter", Hook::Prerouting, -300, vec![guard_loopback()]));
+        chains.insert(0, Chain::base(GUARD, "filter", Hook::Prerouting, -300, vec![guard_loopback()]));
     }
     Ruleset { layer: family.into(), maps, chains }
 }

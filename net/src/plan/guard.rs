@@ -13,7 +13,7 @@ use super::sandbox::bridge_name;
 use crate::ids::{MacAddress, NetworkId};
 use crate::intent::OverlayIntent;
 use crate::model::{Family, Firewall, Layer, Place, Plan};
-use crate::nft::claims::Claim;
+use crate::nft::claims::{self, Claim};
 use crate::nft::ruleset::{self, Value, Verdict, rule};
 use crate::nft::{Chain, Data, E, Hook, Key, Map, Rule, Ruleset};
 use crate::results::Endpoint;
@@ -205,13 +205,16 @@ fn load_sender() -> Rule {
 
 /// Lets through what is from whom it says, and has the rest looked at. What a network's balancer sends is from anybody.
 fn guarding(balancer: Option<String>, look: &Rule) -> Chain {
-    let is_own = |claim: Claim| {
+    let accept_own = |is_made: Rule, claim: Claim| {
         let own = if claim.family() == Some(Family::Ipv6) { OWN_IPV6 } else { OWN };
-        rule([claim.is_made(), load_sender(), vec![claim.load(6), E::InSet { set: own.to_owned() }], ruleset::accept()])
+        rule([is_made, load_sender(), vec![claim.load(6), E::InSet { set: own.to_owned() }], ruleset::accept()])
     };
+    let is_own = |claim: Claim| accept_own(claim.is_made(), claim);
     let mut rules = vec![rule([ruleset::incoming_link_begins(names::VETH_PREFIX, false), ruleset::accept()])];
     rules.extend(balancer.map(|port| rule([ruleset::incoming_link(&port, true), ruleset::accept()])));
-    rules.extend([Claim::Ipv4, Claim::Arp, Claim::Advertisement].map(is_own));
+    rules.push(accept_own(claims::plain_ipv4(), Claim::Ipv4));
+    rules.extend(claims::hidden().map(|hidden| rule([hidden, ruleset::discard()])));
+    rules.extend([Claim::Arp, Claim::Advertisement].map(is_own));
     // Whoever it is from: it speaks for another.
     rules.push(rule([Claim::Advertisement.is_made(), look.clone()]));
     rules.extend([is_own(Claim::Ipv6), look.clone()]);

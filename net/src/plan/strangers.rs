@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 
 use skep_common::PortProtocol;
 
+use super::firewall::{BRIDGES, GUARD};
 use crate::model::Family;
 use crate::nft::ruleset::{self, Value, rule};
 use crate::nft::{Chain, Data, E, Hook, Key, Map, Ruleset};
@@ -17,11 +18,10 @@ const OVERLAYS: &str = "overlays";
 /// Addresses of the nodes that are on them.
 const NODES: &str = "nodes";
 
-/// Adds to the host's table what keeps strangers out.
+/// Adds to the host's table what keeps strangers out, this machine's own containers among them.
 pub(super) fn keep_out(node: &NodeRecord, ruleset: &mut Ruleset) {
     let intent = &node.intent;
-    // Where addresses are translated between the nodes, they may arrive from others than they are known by.
-    if intent.networks.is_empty() || !intent.untranslated {
+    if intent.networks.is_empty() {
         return;
     }
     let others = intent.endpoints.iter().map(|endpoint| endpoint.node_address);
@@ -31,13 +31,25 @@ pub(super) fn keep_out(node: &NodeRecord, ruleset: &mut Ruleset) {
         elements: elements.into_iter().map(|element| (element, Value::None)).collect(),
         ..Map::new(name, &[key], Data::None)
     };
-    ruleset.maps.extend([
-        set(OVERLAYS, Key::Number, overlays.into_iter().map(|vni| ruleset::identifier(vni).to_vec()).collect()),
-        set(NODES, Key::Address, nodes.into_iter().map(|node| node.octets().to_vec()).collect()),
-    ]);
+    ruleset.maps.push(set(NODES, Key::Address, nodes.into_iter().map(|node| node.octets().to_vec()).collect()));
+    let is_frame = || rule([ruleset::protocol(PortProtocol::Udp), ruleset::destination_port(intent.data_path_port)]);
+    // What a container sends leaves with its node's address.
+    if let Some(guard) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
+        let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
+        let forged = |to| rule([is_frame(), ruleset::incoming_link_in(BRIDGES), to, ruleset::discard()]);
+        guard.rules.extend([to_nodes, ruleset::to_this_machine()].map(forged));
+    }
+    // Where addresses are translated between the nodes, they may arrive from others than they are known by.
+    if !intent.untranslated {
+        return;
+    }
+    ruleset.maps.push(set(
+        OVERLAYS,
+        Key::Number,
+        overlays.into_iter().map(|vni| ruleset::identifier(vni).to_vec()).collect(),
+    ));
     let drop_others = rule([
-        ruleset::protocol(PortProtocol::Udp),
-        ruleset::destination_port(intent.data_path_port),
+        is_frame(),
         vec![ruleset::load_identifier(), E::InSet { set: OVERLAYS.to_owned() }],
         vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }],
         ruleset::discard(),

@@ -60,3 +60,26 @@ fn a_stranger_on_the_wire_is_on_no_overlay() {
         leave_quietly(&nodes);
     });
 }
+
+#[test]
+fn a_container_makes_no_frames_of_overlays() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let forger = connect(&nodes[1], 10, &[(APP, app(10))]);
+        let ip = |words: &str| inside(&forger.namespace, "ip", &words.split(' ').collect::<Vec<_>>());
+        ip("link add forged type vxlan id 4097 dstport 4789 nolearning remote 192.0.2.11");
+        ip("addr add 10.10.0.77/32 dev forged");
+        ip("link set forged up");
+        ip("route add 10.10.0.4 dev forged");
+        ip(&format!("neigh add 10.10.0.4 lladdr {} dev forged nud permanent", skep_net::mac_of(app(4))));
+        let listener = Listener::start(&tasks[0].namespace);
+        send(&forger.namespace, app(77), app(4), "forged");
+        send(&tasks[1].namespace, app(5), app(4), "known");
+        assert_eq!(listener.hear(), "known");
+        inside(&nodes[1].path, "nft", &["flush", "chain", "ip", "skep", "guard"]);
+        send(&forger.namespace, app(77), app(4), "forged");
+        assert_eq!(listener.hear(), "forged", "which is why there is a rule");
+        ip("link del forged");
+        leave_quietly(&nodes);
+    });
+}
