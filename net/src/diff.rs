@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 
 use crate::ids::MacAddress;
 use crate::intent::Balance;
@@ -146,6 +146,12 @@ pub(crate) enum Op {
         place: Place,
         route: Route,
     },
+    /// The route that the kernel has made for an address, and somebody has removed.
+    RestoreSubnet {
+        place: Place,
+        link: String,
+        address: Ipv4Net,
+    },
     AddWayBack {
         place: Place,
         way: WayBack,
@@ -179,6 +185,7 @@ impl Op {
             | Self::SetBackend { place, .. }
             | Self::RaiseLink { place, .. }
             | Self::AddRoute { place, .. }
+            | Self::RestoreSubnet { place, .. }
             | Self::RemoveWayBack { place, .. }
             | Self::AddWayBack { place, .. } => place.clone(),
         }
@@ -192,6 +199,7 @@ impl Op {
             | Self::RemoveAddress { link, .. }
             | Self::RemoveLink { link, .. }
             | Self::AddAddress { link, .. }
+            | Self::RestoreSubnet { link, .. }
             | Self::SetNeighbour { link, .. }
             | Self::SetForwarding { link, .. }
             | Self::RaiseLink { link, .. } => Some(link),

@@ -111,6 +111,16 @@ pub enum Error {
         /// Why not.
         reason: String,
     },
+    /// The MAC address asked for is another container's.
+    #[error("MAC address {mac} cannot be used on network {network}: container {container} has it; take another")]
+    MacTaken {
+        /// The address asked for.
+        mac: crate::ids::MacAddress,
+        /// The network's name.
+        network: String,
+        /// The name of who has it.
+        container: String,
+    },
     /// An intent contradicts itself.
     #[error("invalid network intent of {subject}: {reason}")]
     InvalidIntent {
@@ -384,6 +394,7 @@ impl Error {
             Self::NetworkNameTaken { .. }
             | Self::SubnetOverlaps { .. }
             | Self::AddressUnavailable { .. }
+            | Self::MacTaken { .. }
             | Self::PortAllocated { .. }
             | Self::PortForeign { .. }
             | Self::VxlanIdentifierTaken { .. }

@@ -42,6 +42,16 @@ impl Net {
         }
     }
 
+    /// Whether this node has been told that somebody on it who is no task has this address of an overlay.
+    ///
+    /// # Errors
+    /// When the node's record cannot be read.
+    pub fn is_lent(&self, network: &NetworkId, address: Ipv4Addr) -> Result<bool> {
+        let Some(node) = self.node()? else { return Ok(false) };
+        let found = node.intent.endpoint(network, address);
+        Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
+    }
+
     /// What on this machine stands in the way of containers' traffic.
     ///
     /// # Errors
@@ -91,6 +101,15 @@ impl Net {
             findings.push(Finding::new(
                 "net.ipv4.ip_forward is 0: containers reach nothing but each other",
                 "nothing before the first container; after that, sysctl -w net.ipv4.ip_forward=1",
+            ));
+        } else if let Some(link) = observe::way_out_link()
+            && sysctl::read(&format!("net/ipv4/conf/{link}/forwarding")).is_ok_and(|value| value.trim() == "0")
+        {
+            findings.push(Finding::new(
+                format!(
+                    "nothing that comes in over {link} is forwarded: containers get no answers, nor clients from there"
+                ),
+                format!("sysctl -w net/ipv4/conf/{link}/forwarding=1"),
             ));
         }
         Ok(findings)

@@ -168,9 +168,6 @@ impl SandboxIntent {
         if self.ports.iter().any(|port| port.container_port == 0 || port.host_port == Some(0)) {
             return invalid("port 0 cannot be published".to_owned());
         }
-        if !self.ports.is_empty() && self.endpoints.is_empty() {
-            return invalid("ports cannot be published without a network".to_owned());
-        }
         Ok(())
     }
 }

@@ -472,6 +472,12 @@ impl Linux {
                 |socket, index| route::remove_address(socket, index, *address),
             )),
             Op::AddRoute { place, route } => self.change_route(place, route, true),
+            Op::RestoreSubnet { place, link, address } => self.on_link(
+                place,
+                link,
+                || format!("add route to {} over {link}", address.trunc()),
+                |socket, index| route::add_subnet_route(socket, index, *address),
+            ),
             Op::RemoveRoute { place, route } => self.change_route(place, route, false),
             Op::AddWayBack { place, way } => self.on_link(
                 place,

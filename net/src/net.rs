@@ -205,7 +205,8 @@ impl Net {
             true => State { alone, ..State::default() },
             false => State { way_out_mtu: observe::way_out_mtu(), ..self.state()? },
         };
-        let known = self.known(&state, intent.endpoints.iter().map(|endpoint| endpoint.network.id()));
+        let had = previous.iter().flat_map(|record| &record.sandbox.endpoints).map(|leg| &leg.network);
+        let known = self.known(&state, intent.endpoints.iter().map(|endpoint| endpoint.network.id()).chain(had));
         state.sandboxes.remove(&intent.id);
         let mut intent = intent.clone();
         intent.dns = intent.dns.or(previous.as_ref().and_then(|record| record.intent.dns));
@@ -339,6 +340,16 @@ impl Net {
         Ok(listed.to_vec())
     }
 
+    /// The connected sandboxes whose namespace somebody has unmounted.
+    ///
+    /// # Errors
+    /// When the records cannot be listed.
+    pub fn without_namespace(&self) -> Result<Vec<SandboxId>> {
+        let mut ids = self.connected_ids()?;
+        ids.retain(|id| !netns::exists(&self.paths.namespace(&names::sandbox_namespace(id))));
+        Ok(ids)
+    }
+
     /// Of the records that this process has read before, only those are read again that were replaced.
     fn connected(&self) -> Result<Vec<Arc<SandboxRecord>>> {
         let read = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
@@ -428,14 +439,16 @@ impl Net {
             // There is nothing in a namespace before there is a record.
             scope.remove(&Place::Named(names::sandbox_namespace(&record.intent.id)));
         }
+        let joined: Vec<Place> = desired.places.keys().filter(|place| is_overlay(place)).cloned().collect();
+        keep_shared(&scope, &mut desired);
         self.plan_host(state, &mut desired, &mut scope);
         let mut linux = Linux::new(&self.paths);
         let mut observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
         observed.recognise(known);
-        let missing = |place: &&Place| is_overlay(place) && !observed.places.contains_key(*place);
-        if let Some(place) = desired.places.keys().find(missing) {
+        if let Some(place) = joined.iter().find(|place| !observed.places.contains_key(place)) {
             return Err(Error::OverlayNotHere { network: place.to_string() });
         }
+        desired.places.retain(|place, _| !is_overlay(place) || observed.places.contains_key(place));
         apply::up(&mut linux, &diff::diff(&observed, &desired))?;
         if state.alone {
             return Ok(());
@@ -458,12 +471,7 @@ impl Net {
         }
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         plan::look_into(state, record, &mut scope);
-        // Namespaces that others share are only looked into, and stay.
-        for (place, reach) in &scope {
-            if matches!(reach, Reach::Links { .. }) {
-                desired.space(place);
-            }
-        }
+        keep_shared(&scope, &mut desired);
         self.plan_host(state, &mut desired, &mut scope);
         let mut linux = Linux::new(&self.paths);
         let mut observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
@@ -581,6 +589,13 @@ fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
     linux.forget_of(&Place::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
         own.contains(&Some(connection.answered_by))
     });
+}
+
+/// Namespaces that others share are only looked into, and stay.
+fn keep_shared(scope: &Scope, desired: &mut Plan) {
+    for (place, _) in scope.iter().filter(|(_, reach)| matches!(reach, Reach::Links { .. })) {
+        desired.space(place);
+    }
 }
 
 fn is_overlay(place: &Place) -> bool {

@@ -262,7 +262,17 @@ impl Net {
         let (desired, scope) = self.desired(state, linux)?;
         let mut observed = observe::observe(linux, &scope, &desired, Plan::default())?;
         leave_routes(&mut observed, &desired);
-        let ops = diff::diff(&observed, &desired);
+        // First: other routes may lead over these. Those in containers are their own business.
+        let mut ops = Vec::new();
+        for (place, space) in &observed.places {
+            let Some(wanted) = desired.places.get(place).filter(|_| !is_sandbox(place)) else { continue };
+            for (link, address) in observe::unrouted(linux, place, space)? {
+                if wanted.addresses.contains(&(link.clone(), address.into())) {
+                    ops.push(Op::RestoreSubnet { place: place.clone(), link, address });
+                }
+            }
+        }
+        ops.extend(diff::diff(&observed, &desired));
         Ok((desired, ops))
     }
 
@@ -422,12 +432,16 @@ fn without_unsealable(
 /// A container may have led its traffic elsewhere, through a tunnel say: only what is made anew gets its default route back.
 fn leave_routes(observed: &mut Plan, desired: &Plan) {
     for (place, wanted) in &desired.places {
-        let is_sandbox = matches!(place, Place::Named(name) if !is_of_node(name));
-        let Some(space) = observed.places.get_mut(place).filter(|_| is_sandbox) else { continue };
+        let Some(space) = observed.places.get_mut(place).filter(|_| is_sandbox(place)) else { continue };
         if wanted.routes.iter().all(|route| space.links.get(&route.link).is_some_and(|link| link.up)) {
             space.routes.clone_from(&wanted.routes);
         }
     }
+}
+
+/// Whether a namespace is a container's.
+fn is_sandbox(place: &Place) -> bool {
+    matches!(place, Place::Named(name) if !is_of_node(name))
 }
 
 /// Whether a namespace is one that only a node's data plane has.

@@ -71,10 +71,14 @@ pub(crate) fn host_link_names() -> io::Result<BTreeSet<String>> {
     Ok(text.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())).collect())
 }
 
-/// MTU of the link by which what this thread's namespace sends to the world leaves, in octets.
+/// The link by which what this thread's namespace sends to the world leaves.
+pub(crate) fn way_out_link() -> Option<String> {
+    way_out(&std::fs::read_to_string("/proc/thread-self/net/route").ok()?).map(str::to_owned)
+}
+
+/// Its MTU, in octets.
 pub(crate) fn way_out_mtu() -> Option<u32> {
-    let routes = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
-    sys::mtu_of(way_out(&routes)?).ok()
+    sys::mtu_of(&way_out_link()?).ok()
 }
 
 /// The link of the first default route in the table that the kernel shows: destination, metric and mask are the second, seventh
@@ -334,6 +338,19 @@ fn routes(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Space
         }
     }
     Ok(())
+}
+
+/// Those of the IPv4 addresses in `space`, on links that are up, to whose subnets there is no route at all.
+pub(crate) fn unrouted(linux: &mut Linux, place: &Place, space: &Space) -> Result<Vec<(String, Ipv4Net)>> {
+    let is_up = |link: &String| space.links.get(link).is_some_and(|link| link.up);
+    let addresses = space.addresses.iter().filter(|(link, address)| is_up(link) && address.prefix_len() < 32);
+    let mut addresses: Vec<_> = addresses.filter_map(|(link, address)| Some((link.clone(), ipv4(*address)?))).collect();
+    if !addresses.is_empty() {
+        let routes = route::routes(linux.route(place)?, Family::Ipv4).map_err(failed("routes", place))?;
+        let reached: BTreeSet<IpNet> = routes.into_iter().map(|route| route.destination).collect();
+        addresses.retain(|(_, address)| !reached.contains(&address.trunc().into()));
+    }
+    Ok(addresses)
 }
 
 /// Over the links over which some are wanted.

@@ -75,7 +75,7 @@ pub(crate) fn allocate(
         let others = bound.clone();
         let on = |host: IpAddr, port: u16| match held.iter().find(|old| old.host_ip == host && old.host_port == port) {
             Some(held) => Ok(BoundPort::clone(held)),
-            None => asked_for(state, &intent.id, bind_to(mapping, host, port), &others),
+            None => asked_for(state, &intent.id, bind_to(mapping, host, port), &others, previous),
         };
         let on_all = |port: u16| hosts.iter().map(|host| on(*host, port)).collect::<Result<Vec<BoundPort>>>();
         let own = held.first().map(|held| held.host_port);
@@ -115,7 +115,13 @@ fn bind_to(mapping: &PortMapping, host_ip: IpAddr, host_port: u16) -> BoundPort 
     BoundPort { host_ip, host_port, container_port: mapping.container_port, protocol: mapping.protocol }
 }
 
-fn asked_for(state: &State, id: &SandboxId, wanted: BoundPort, bound: &[BoundPort]) -> Result<BoundPort> {
+fn asked_for(
+    state: &State,
+    id: &SandboxId,
+    wanted: BoundPort,
+    bound: &[BoundPort],
+    had: &[BoundPort],
+) -> Result<BoundPort> {
     let (host_ip, port) = (wanted.host_ip, wanted.host_port);
     if bound.iter().any(|other| collides(other, &wanted)) {
         return Err(Error::PortAllocated { host_ip, port, owner: "this container".to_owned() });
@@ -123,7 +129,9 @@ fn asked_for(state: &State, id: &SandboxId, wanted: BoundPort, bound: &[BoundPor
     if let Some(owner) = owner(state, id, &wanted) {
         return Err(Error::PortAllocated { host_ip, port, owner });
     }
-    if !state.ports_elsewhere {
+    // Its own shim holds what it had, and listens there over IPv6, too.
+    let is_own = had.iter().any(|old| (old.host_port, old.protocol) == (port, wanted.protocol));
+    if !state.ports_elsewhere && !is_own {
         probe(&wanted).map_err(|source| refused(&wanted, source))?;
     }
     Ok(wanted)

@@ -10,6 +10,7 @@ use ipnet::{Ipv4Net, Ipv6Net};
 
 use crate::error::{Error, Result};
 use crate::files::NetPaths;
+use crate::ids::{MacAddress, NetworkId};
 use crate::intent::{EndpointIntent, NetworkRef, OverlayIntent, PortMapping, SandboxIntent};
 use crate::model::Family;
 use crate::options::{GatewayMode, interface_prefix};
@@ -200,6 +201,9 @@ fn leg(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Res
         _ => names::mac_of(address.addr()),
     };
     let mac = intent.mac.unwrap_or_else(mac);
+    if intent.mac.is_some() && before.is_none() {
+        refuse_taken_mac(state, intent.network.id(), mac)?;
+    }
     Ok(Endpoint {
         network: intent.network.id().clone(),
         network_name,
@@ -214,6 +218,13 @@ fn leg(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Res
         parent,
         aliases: intent.aliases.clone(),
     })
+}
+
+/// Of two containers with one MAC address, a bridge would lead to the one that has spoken last.
+fn refuse_taken_mac(state: &State, network: &NetworkId, mac: MacAddress) -> Result<()> {
+    let mut legs = state.records().flat_map(|record| record.sandbox.endpoints.iter().map(move |leg| (record, leg)));
+    let Some((other, leg)) = legs.find(|(_, leg)| leg.network == *network && leg.mac == mac) else { return Ok(()) };
+    Err(Error::MacTaken { mac, network: leg.network_name.clone(), container: other.intent.name.clone() })
 }
 
 /// The subnet of the address that was given out, its gateway, and the address.

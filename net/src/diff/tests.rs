@@ -120,6 +120,7 @@ impl Kernel for Model {
                     space.routes.insert(route);
                 })?;
             }
+            Op::RestoreSubnet { .. } => unreachable!("no plan has the kernel's own routes"),
             Op::RemoveRoute { place, route } => {
                 self.with_link(&place, &route.link, |space| assert!(space.routes.remove(&route)))?;
             }

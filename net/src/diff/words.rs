@@ -37,6 +37,9 @@ impl fmt::Display for Op {
             Self::AddRoute { route, .. } => {
                 write!(f, "the route to {} over {} is missing in {place}", route.destination, route.link)
             }
+            Self::RestoreSubnet { link, address, .. } => {
+                write!(f, "the route to {} over {link} is missing in {place}", address.trunc())
+            }
             Self::RemoveRoute { route, .. } => {
                 write!(f, "the route to {} over {} is left over in {place}", route.destination, route.link)
             }

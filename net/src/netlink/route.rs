@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use futures::StreamExt;
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::RouteNetlinkMessage as Packet;
@@ -549,6 +549,17 @@ pub(crate) fn change_route(
     }
 }
 
+/// Adds the route to the subnet of one of a link's addresses as the kernel does, so that it goes with the address.
+pub(crate) fn add_subnet_route(socket: &RouteSocket, index: u32, address: Ipv4Net) -> io::Result<()> {
+    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        .destination_prefix(address.network(), address.prefix_len())
+        .output_interface(index)
+        .pref_source(address.addr())
+        .protocol(RouteProtocol::Kernel)
+        .scope(rtnetlink::packet_route::route::RouteScope::Link);
+    socket.request(socket.handle.route().add(route.build()).replace().execute())
+}
+
 /// The permanent neighbours of a link in one family: address and MAC address.
 pub(crate) fn neighbours(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
     entries(socket, address_family(family), index)
@@ -576,6 +587,8 @@ fn entries(socket: &RouteSocket, family: AddressFamily, link: u32) -> io::Result
                 NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) => {
                     address = <[u8; 4]>::try_from(octets).ok().map(IpAddr::from);
                 }
+                // Only told where they are not the link's own: then it is not the entry that was set.
+                NeighbourAttribute::Vni(_) | NeighbourAttribute::Port(_) => return None,
                 NeighbourAttribute::LinkLayerAddress(octets) => mac = octets.try_into().ok(),
                 _ => {}
             }

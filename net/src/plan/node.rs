@@ -143,6 +143,8 @@ fn balancer(state: &State, residents: &Residents<'_>, network: &OverlayIntent, p
         ("net/ipv4/conf/all/send_redirects", "0"),
         ("net/ipv4/conf/default/send_redirects", "0"),
         ("net/ipv4/conf/all/arp_ignore", "1"),
+        // Other nodes try their checksums by what is refused here, and take silence for a fault.
+        ("net/ipv4/icmp_ratelimit", "0"),
         // Nobody sends late packets over one link after another; each connection that has ended holds a port meanwhile.
         ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "10"),
     ] {

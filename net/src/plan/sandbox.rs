@@ -211,6 +211,7 @@ pub(crate) fn bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan
             Ipv4Net::new(gateway, subnet.prefix_len()).ok().filter(|_| network.is_hosts_gateway(Family::Ipv4));
         host.addresses.extend(address.map(|address| (name.clone(), address.into())));
         host.sysctls.insert(FORWARDING.to_owned(), "1".to_owned());
+        host.sysctls.insert(format!("net/ipv4/conf/{name}/forwarding"), "1".to_owned());
         // Replies to connections that this machine made to 127.0.0.1 come in over the bridge.
         host.sysctls.insert(format!("net/ipv4/conf/{name}/route_localnet"), "1".to_owned());
     }

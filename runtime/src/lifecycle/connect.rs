@@ -54,6 +54,17 @@ impl Runtime {
         Ok(left.unwrap_or_default())
     }
 
+    /// Gives a container another address on the network with this id, if it is on that.
+    ///
+    /// # Errors
+    /// It cannot have the address: then everything is as before.
+    pub fn change_address(&self, name_or_id: &str, network: &str, address: std::net::Ipv4Addr) -> Result<()> {
+        self.change_networks(name_or_id, |_, endpoints| {
+            endpoints.iter_mut().filter(|it| it.network == network).for_each(|it| it.address = Some(address));
+            Ok(())
+        })
+    }
+
     /// What a network is known by: the id of this machine's own, whatever it was called.
     fn network_id(&self, endpoint: &EndpointConfig) -> String {
         let local = if endpoint.overlay { None } else { self.net().networks().get(&endpoint.network).ok() };
@@ -93,7 +104,7 @@ impl Runtime {
     /// Gives a running container the networks that its record says: links, names, name server.
     fn rewire(&self, record: &ContainerRecord) -> Result<()> {
         let before = self.net().sandbox(&SandboxId::new(&record.id)?)?;
-        let joined = self.join_networks(record)?;
+        let joined = self.rejoin_networks(record, before.as_ref().is_some_and(|it| !it.ports.is_empty()))?;
         let legs = |sandbox: &Option<Sandbox>| sandbox.as_ref().map_or_else(Vec::new, |it| it.endpoints.clone());
         let (old, new) = (legs(&before), legs(&joined.sandbox));
         let but = |of: &[Endpoint], others: &[Endpoint]| -> Vec<Endpoint> {

@@ -66,6 +66,7 @@ impl Runtime {
         let (image, _lease) = self.images().resolve_pinned(&config.image)?;
         let mut resolved = resolve::resolve(&config, &image.config)?;
         validate(&config)?;
+        self.name_shared_by_ids(&mut config);
         resolved.own_ids = self.given_ids(&config)?;
         let id = match config.id.take() {
             Some(id) if skep_common::names::is_id(&id) && !self.paths(&id).directory.exists() => id,

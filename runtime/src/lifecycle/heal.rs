@@ -189,7 +189,7 @@ impl Runtime {
         match state {
             // One that was started, and perhaps stopped, since the boot is not to be started again.
             Some(state) if state.boot_id == boot || !wanted.contains(id) => Ok(()),
-            Some(_) if self.lacks_overlay(record) => {
+            Some(_) if self.has_to_wait(record, waiting) => {
                 waiting.push(id.clone());
                 Ok(())
             }
@@ -211,8 +211,8 @@ impl Runtime {
             // Removed meanwhile, or somebody has started it.
             let Some(state) = self.state(id)?.filter(|state| state.boot_id != boot) else { continue };
             let Ok((record, _)) = self.record(id) else { continue };
-            if self.lacks_overlay(&record) {
-                left.push(id);
+            if self.has_to_wait(&record, &left) {
+                left.push(id.clone());
             } else if !state.status.is_active()
                 && let Err(error) = self.launch(id, None, true, StartOptions::default())
             {
@@ -227,10 +227,12 @@ impl Runtime {
         Ok(left.len())
     }
 
-    /// Whether it is on a network of the swarm that this machine does not carry yet.
-    fn lacks_overlay(&self, record: &ContainerRecord) -> bool {
+    /// Whether it is on a network of the swarm that this machine does not carry yet, or needs one of those that are `waiting`.
+    fn has_to_wait(&self, record: &ContainerRecord, waiting: &[String]) -> bool {
+        let waits = |other: &str| self.resolve(other).is_ok_and(|id| waiting.contains(&id));
         let mut overlays = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
         overlays.any(|endpoint| self.net().inspect_network(&endpoint.network).is_err())
+            || need::needs(record).into_iter().any(waits)
     }
 
     /// The containers that are to be started. On disk before the first of them is healed: whoever goes on

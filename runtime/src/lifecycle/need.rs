@@ -3,6 +3,24 @@
 use std::collections::BTreeSet;
 
 use crate::records::config::{ContainerConfig, ContainerRecord, NetworkMode};
+use crate::runtime::Runtime;
+
+impl Runtime {
+    /// Names may become others': those whose namespaces a new container shares are known by their ids from here on. Whoever is not
+    /// there yet is missed at the start.
+    pub(super) fn name_shared_by_ids(&self, config: &mut ContainerConfig) {
+        if let NetworkMode::Container(other) = &mut config.network
+            && let Ok(id) = self.resolve(other)
+        {
+            *other = id;
+        }
+        for mode in [&mut config.ipc_mode, &mut config.pid_mode] {
+            if let Some(id) = mode.strip_prefix("container:").and_then(|other| self.resolve(other).ok()) {
+                *mode = format!("container:{id}");
+            }
+        }
+    }
+}
 
 /// The containers, those first whose namespaces others join or to which they are linked. In a circle somebody is first.
 pub(super) fn in_order(records: Vec<ContainerRecord>) -> Vec<ContainerRecord> {
@@ -27,7 +45,7 @@ fn visit(index: usize, records: &[ContainerRecord], seen: &mut BTreeSet<usize>, 
 }
 
 /// The containers that one names, by name or id.
-fn needs(record: &ContainerRecord) -> Vec<&str> {
+pub(super) fn needs(record: &ContainerRecord) -> Vec<&str> {
     let links = record.config.endpoints.iter().flat_map(|endpoint| &endpoint.links);
     shares(&record.config).chain(links.map(|link| link.container.as_str())).collect()
 }

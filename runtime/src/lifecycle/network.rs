@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 
 use skep_common::id_map::IdMap;
 use skep_net::{
@@ -9,7 +10,7 @@ use skep_net::{
     Sandbox, SandboxId, SandboxIntent,
 };
 
-use crate::error::{Error, Result};
+use crate::error::{DisplayChain, Error, Result};
 use crate::files;
 use crate::kernel::{FileBind, Namespace};
 use crate::lifecycle::launch::{DnsSettings, Launch};
@@ -114,6 +115,11 @@ pub(crate) fn normalise(config: &mut ContainerConfig) {
 impl Runtime {
     /// Gives the container its network.
     pub(crate) fn join_networks(&self, record: &ContainerRecord) -> Result<Joined> {
+        self.rejoin_networks(record, false)
+    }
+
+    /// The same for one that runs. If it `has_ports`, they stay its own also where it is on no network any more.
+    pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<Joined> {
         let without = |namespace, shared| Joined {
             namespace,
             sandbox: None,
@@ -143,7 +149,7 @@ impl Runtime {
                 }
                 intent.endpoints.push(leg);
             }
-        } else {
+        } else if !has_ports {
             intent.ports.clear();
         }
         self.provide_user_namespace(record, &intent.id)?;
@@ -151,7 +157,8 @@ impl Runtime {
             Err(
                 skep_net::Error::PortAllocated { .. }
                 | skep_net::Error::SubnetExhausted { .. }
-                | skep_net::Error::AddressUnavailable { .. },
+                | skep_net::Error::AddressUnavailable { .. }
+                | skep_net::Error::MacTaken { .. },
             ) => {
                 // Perhaps a container that was killed has it.
                 self.sweep_networks()?;
@@ -191,6 +198,48 @@ impl Runtime {
             }
             files::store(&self.paths(&id).record(), &record)
         })
+    }
+
+    /// Everything that is wrong with this machine's network; with `repair`, it is put right as far as it can be.
+    ///
+    /// # Errors
+    /// The state or the kernel cannot be read.
+    pub fn examine_network(&self, repair: bool) -> Result<Vec<skep_net::Finding>> {
+        let lost = self.lost_namespaces().into_iter().map(|(id, namespace)| {
+            let repaired = repair && self.net().provide_namespace(&id, || Ok(namespace)).is_ok();
+            skep_net::Finding {
+                problem: format!(
+                    "the namespace of container {} is not mounted",
+                    skep_common::names::short_id(id.as_str())
+                ),
+                remedy: if repaired { String::new() } else { "`--repair`, or restart the container".to_owned() },
+                repaired,
+            }
+        });
+        let mut findings: Vec<_> = lost.collect();
+        findings.extend(self.net().examine(repair)?);
+        Ok(findings)
+    }
+
+    /// Has the namespaces of containers that run found by their names again, where somebody has taken those away: a repair would
+    /// take their links for left over. What cannot be done is told in the log.
+    pub fn restore_namespaces(&self) {
+        for (id, namespace) in self.lost_namespaces() {
+            if let Err(error) = self.net().provide_namespace(&id, || Ok(namespace)) {
+                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "its network cannot be repaired");
+            }
+        }
+    }
+
+    /// Those that only their containers' processes hold.
+    fn lost_namespaces(&self) -> Vec<(SandboxId, OwnedFd)> {
+        let held = |id: SandboxId| {
+            let init = self.state(id.as_str()).ok()?.filter(|state| state.status.is_active())?.init?;
+            // Opened first: the number may be another process' by now.
+            let namespace = std::fs::File::open(format!("/proc/{}/ns/net", init.pid)).ok()?;
+            init.is_alive().then(|| (id, namespace.into()))
+        };
+        self.net().without_namespace().unwrap_or_default().into_iter().filter_map(held).collect()
     }
 
     fn local_network(&self, name: &str) -> Result<NetworkDefinition> {

@@ -136,6 +136,15 @@ impl Runtime {
     fn start_failed(&self, record: &ContainerRecord, error: Error) -> Error {
         let error = match error {
             Error::Start { .. } => error,
+            // It comes, or comes back: whoever starts a task tries again.
+            Error::Network(ref cause)
+                if matches!(**cause, skep_net::Error::OverlayNotHere { .. }) && !record.config.auto_remove =>
+            {
+                if let Err(failure) = self.tear_down(&record.id, false) {
+                    tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "not everything was undone");
+                }
+                return error;
+            }
             other => Error::Start {
                 name: record.name.clone(),
                 message: DisplayChain(&other).to_string(),

@@ -214,6 +214,10 @@ fn a_running_container_joins_and_leaves_networks() {
     assert_eq!(networks("web"), "app bridge", "what failed has changed nothing");
     sh("web", "ping -c 1 db").ok();
 
+    let mac = one.skep(&["inspect", "--format", "{{.NetworkSettings.Networks.app.MacAddress}}", "db"]).ok();
+    let twin = one.skep(&["run", "--rm", "--network", "app", "--mac-address", &mac, "busybox", "true"]);
+    twin.fails_saying(125, &[&mac, "container db has it"]);
+
     // The first leg goes, and the other is what it was.
     one.skep(&["network", "disconnect", "bridge", "web"]).ok();
     assert_eq!(networks("web"), "app");
@@ -242,6 +246,26 @@ fn a_running_container_joins_and_leaves_networks() {
 }
 
 #[test]
+fn published_ports_follow_a_container_from_one_network_to_another() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "--ipv6", "--subnet", "fd00:71::/64", "both"]).ok();
+    let serve = ["busybox", "httpd", "-f", "-p", "80", "-h", "/bin"];
+    node.skep(&[&["run", "-d", "--name", "web", "-p", "8080:80"][..], &serve].concat()).ok();
+    for (from, to) in [("bridge", "both"), ("both", "bridge")] {
+        node.skep(&["network", "disconnect", from, "web"]).ok();
+        node.skep(&["run", "--rm", "-p", "8080:80", "busybox", "true"]).fails_saying(125, &["container web"]);
+        node.skep(&["network", "connect", to, "web"]).ok();
+        for address in ["127.0.0.1:8080", "[::1]:8080"] {
+            let get = || node.get(address.parse().unwrap(), "/busybox").map_err(|error| format!("{error:#}"));
+            assert_eq!(wait_until(Duration::from_secs(30), address, get).status, 200);
+        }
+    }
+    node.skep(&["rm", "-f", "web"]).ok();
+    node.skep(&["network", "rm", "both"]).ok();
+}
+
+#[test]
 fn a_running_container_joins_an_overlay() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
@@ -259,8 +283,14 @@ fn a_running_container_joins_an_overlay() {
     reaches(two, "web", "db");
     reaches(one, "db", "web");
     one.skep(&["network", "rm", "app"]).fails(1);
+    two.skep(&["run", "-d", "--name", "other", "--network", "app", "busybox", "sleep", "100000"]).ok();
+    let link = || two.skep(&["exec", "other", "cat", "/sys/class/net/eth0/ifindex"]).ok();
+    let before = link();
     two.skep(&["network", "disconnect", "app", "web"]).ok();
     two.skep(&["exec", "web", "ping", "-c", "1", "-W", "1", "db"]).fails(1);
+    reaches(two, "other", "db");
+    assert_eq!(link(), before, "who leaves takes nothing from those who stay");
+    two.skep(&["rm", "-f", "other"]).ok();
     one.skep(&["rm", "-f", "db"]).ok();
     // Its address was given back.
     skep_tests::wait_until(std::time::Duration::from_secs(20), "the network to be free", || {

@@ -34,7 +34,7 @@ impl Engine {
     /// # Errors
     /// The kernel or the state on disk cannot be read.
     pub fn examine_network(&self, repair: bool) -> Result<Examined> {
-        Ok(Examined { node: hostname(), findings: self.runtime()?.net().examine(repair)? })
+        Ok(Examined { node: hostname(), findings: self.runtime()?.examine_network(repair)? })
     }
 }
 
