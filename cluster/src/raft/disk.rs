@@ -1,5 +1,5 @@
 //! The file of the raft log: sealed [`record`]s one behind the other, and then zeros, in which the next ones find room
-//! when the disk is full.
+//! when the disk is full. A file beside it says how long it has been on the disk, as a crash may have cut short only what lies beyond.
 //!
 //! Called by the log only, under its lock and outside of the async threads.
 
@@ -19,6 +19,8 @@ pub(super) const HEADER: &[u8; 8] = b"SKEPLOG1";
 const KEPT: u64 = 256 << 10;
 /// Room is made in steps of so many bytes.
 const STEP: u64 = 1 << 20;
+/// So many zeros behind the records show that none of them was cut off: no record begins with them.
+const SURELY_ROOM: usize = 64;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// What a file's records come to.
@@ -69,16 +71,41 @@ pub(super) fn read(content: &[u8], key: &DiskKey) -> Content {
 /// Reads the file at `path`; `None` if there is none.
 ///
 /// # Errors
-/// If it cannot be read, or is damaged.
+/// If it cannot be read, is damaged, or is gone or shorter than it has been.
 pub(super) fn load(files: &dyn FileSystem, path: &Path, key: &DiskKey) -> Result<Option<Content>, RaftError> {
+    let least = least_length(files, path);
     let bytes = match files.read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return if least == 0 { Ok(None) } else { Err(RaftError::Missing { path: path.to_owned() }) };
+        }
         bytes => bytes.map_err(context("read", path))?,
     };
     let content = read(&bytes, key);
-    match content.end {
-        End::Damaged => Err(RaftError::Corrupt { path: path.to_owned(), offset: content.length as u64 }),
-        End::Clean | End::Torn => Ok(Some(content)),
+    let ends_in_room = content.end == End::Clean && bytes.len() >= content.length + SURELY_ROOM;
+    let is_cut = (bytes.len() as u64) < least && !ends_in_room;
+    if is_cut || content.end == End::Damaged {
+        return Err(RaftError::Corrupt { path: path.to_owned(), offset: content.length as u64 });
+    }
+    Ok(Some(content))
+}
+
+/// Where it is said how long the file at `path` is at least.
+pub(super) fn length_path(path: &Path) -> PathBuf {
+    path.with_extension("length")
+}
+
+/// What is said there, in bytes; 0 if nothing is.
+fn least_length(files: &dyn FileSystem, path: &Path) -> u64 {
+    let text = files.read(&length_path(path)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    text.and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// Takes that back, before the file gets shorter. This needs no room on the disk.
+fn forget_length(files: &dyn FileSystem, path: &Path) -> Result<(), io::Error> {
+    match files.remove(&length_path(path)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        // Who has removed it before may not have come further.
+        _ => files.sync_directory(path.parent().unwrap_or(Path::new("/"))).map_err(|error| error.source),
     }
 }
 
@@ -94,6 +121,8 @@ pub(super) struct Disk {
     length: u64,
     /// Of the file.
     filled: u64,
+    /// The same, as it was last written down beside the file.
+    noted: u64,
     /// Number of the next record.
     number: u64,
     /// Records appended since a copy of the file was begun.
@@ -134,7 +163,8 @@ impl Disk {
             let bytes = filled - length;
             tracing::warn!(path = %path.display(), bytes, "dropped an unfinished record at the end of the raft log");
             filled = length;
-            file.set_length(length).and_then(|()| file.sync()).map_err(context("truncate", path))?;
+            let cut = forget_length(files.as_ref(), path).and_then(|()| file.set_length(length));
+            cut.and_then(|()| file.sync()).map_err(context("truncate", path))?;
         }
         // Where a sync has failed, the system may have it in memory only, and would never write it.
         match file.write(&last, length - last.len() as u64).and_then(|()| file.sync()) {
@@ -158,6 +188,7 @@ impl Disk {
             file,
             length,
             filled: length,
+            noted: 0,
             number: 0,
             missed: None,
             lacking: None,
@@ -211,6 +242,11 @@ impl Disk {
         if let Some(missed) = &mut self.missed {
             missed.push(record.clone());
         }
+        if self.noted < self.filled {
+            self.noted = self.filled;
+            // The length of before is true still.
+            let _ = self.files.replace(&length_path(&self.path), self.filled.to_string().as_bytes());
+        }
         Ok(())
     }
 
@@ -250,6 +286,8 @@ impl Disk {
             parts.try_for_each(|at| self.file.write(zeros(&at), at))
         });
         if erased.is_err() {
+            self.noted = 0;
+            forget_length(self.files.as_ref(), &self.path)?;
             self.file.set_length(self.length)?;
             self.filled = self.length;
         }
@@ -339,7 +377,9 @@ impl Disk {
         let missed = self.missed.take().unwrap_or_default();
         let mut copy = copy?;
         let completed = self.check_open().and_then(|()| missed.iter().try_for_each(|record| copy.put(record)));
+        self.noted = 0;
         let synced = completed.and_then(|()| copy.file.sync());
+        let synced = synced.and_then(|()| forget_length(self.files.as_ref(), &self.path));
         if let Err(error) = synced.and_then(|()| self.files.rename(&copy.path, &self.path)) {
             let _ = self.files.remove(&copy.path);
             return Err(context("replace", &self.path)(error));

@@ -37,8 +37,9 @@ fn end(path: &Path) -> usize {
     disk::read(&std::fs::read(path).unwrap(), &key()).length
 }
 
-/// Leaves no room behind the records.
+/// Leaves no room behind the records, as if there had never been any.
 fn trim(path: &Path) {
+    std::fs::remove_file(disk::length_path(path)).unwrap();
     std::fs::File::options().write(true).open(path).unwrap().set_len(end(path) as u64).unwrap();
 }
 
@@ -65,6 +66,25 @@ async fn written_long(path: &Path) -> usize {
     open(path).unwrap().write(Record::Append((1..20).map(entry).collect())).await.unwrap();
     trim(path);
     begin
+}
+
+#[tokio::test]
+async fn a_log_that_was_cut_short_or_is_gone_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("log");
+    let log = open(&path).unwrap();
+    for index in 0..3 {
+        log.write(Record::Append(vec![entry(index)])).await.unwrap();
+    }
+    let (whole, end) = (std::fs::read(&path).unwrap(), end(&path));
+    for length in 0..end {
+        std::fs::write(&path, &whole[..length]).unwrap();
+        assert!(matches!(open(&path), Err(RaftError::Corrupt { .. })), "cut at {length}");
+    }
+    std::fs::remove_file(&path).unwrap();
+    assert!(matches!(open(&path), Err(RaftError::Missing { .. })));
+    std::fs::write(&path, &whole[..end + 4096]).unwrap();
+    assert_eq!(indexes(&open(&path).unwrap()), [0, 1, 2], "room is all that is missing");
 }
 
 #[tokio::test]

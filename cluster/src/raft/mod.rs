@@ -28,7 +28,7 @@ pub(crate) use files::OpenFile;
 pub(crate) use files::{FileSystem, SystemFiles};
 pub(crate) use machine::read as read_whole;
 pub(crate) use membership::MembershipService;
-pub(crate) use node::{Leadership, RaftNode, RaftSettings};
+pub(crate) use node::{Leadership, Member, RaftNode, RaftSettings};
 pub(crate) use seal::DiskKey;
 pub(crate) use service::RaftService;
 pub(crate) use types::{Node, Outcome, RaftId, TypeConfig};
@@ -83,6 +83,12 @@ pub enum RaftError {
         path: PathBuf,
         /// Where.
         offset: u64,
+    },
+    /// There was a log, and there is none.
+    #[error("{path} is gone, and with it what this manager has agreed to: {REMEDY}")]
+    Missing {
+        /// Which file.
+        path: PathBuf,
     },
     /// A file that the node's key does not open.
     #[error("{path} cannot be read with this node's key, as it is damaged or belongs to another node: {REMEDY}")]
