@@ -17,7 +17,7 @@ mod usage;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use skep_common::duration::nanoseconds;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -53,6 +53,8 @@ const TURN: Duration = Duration::from_secs(1);
 /// Shown of each of them.
 const ALL_SILENT: &str =
     "heartbeat failure of more than half of the nodes at once: the manager may have lost its network";
+/// Shown of a manager whose agent has said so. It is written down for the next leader: this one may be who stops.
+const RESTARTS: &str = "its agent stops to start again";
 /// Messages on their way to a node; a slower reader holds up only its own stream.
 const STREAM_DEPTH: usize = 4;
 
@@ -118,12 +120,19 @@ impl Dispatcher {
         self.shared.loads.told()
     }
 
-    /// Watches heartbeats and commits what the nodes report, until `stop`.
-    pub(crate) async fn run(&self) {
+    /// Watches heartbeats and commits what the nodes report, until `stop`. `fallen` names who has led before, once it is known
+    /// not to answer: that node is not waited for as the others are, who have to find this leader first.
+    pub(crate) async fn run(&self, fallen: impl Future<Output = Option<NodeId>>) {
         let shared = &self.shared;
         let minding = async {
-            shared.meet_nodes().await;
-            shared.watch_heartbeats().await;
+            let restarting = shared.meet_nodes().await;
+            let missing = async {
+                if let Some(node) = fallen.await.filter(|node| !restarting.contains(node)) {
+                    shared.sessions.miss(&node);
+                    shared.expire().await;
+                }
+            };
+            tokio::join!(missing, shared.watch_heartbeats());
         };
         tokio::select! {
             () = shared.stop.cancelled() => {}
@@ -158,9 +167,11 @@ impl Shared {
         view.nodes().values().find(is_there).cloned()
     }
 
-    /// A new leader does not know who is alive: everybody who was has to show it.
-    async fn meet_nodes(&self) {
+    /// A new leader does not know who is alive: everybody who was has to show it. Returns those whose agents restart.
+    async fn meet_nodes(&self) -> Vec<NodeId> {
         let view = self.store.view();
+        let restarting = view.nodes().values().filter(|node| node.status.message == RESTARTS);
+        let restarting = restarting.map(|node| node.id.clone()).collect();
         let alive = |node: &&Arc<Node>| !node.is_down() && node.has_come();
         let ids: Vec<NodeId> = view.nodes().values().filter(alive).map(|node| node.id.clone()).collect();
         self.sessions.expect(ids.iter(), self.period());
@@ -174,6 +185,7 @@ impl Shared {
         if let Err(error) = doubted.await {
             tracing::debug!(error = crate::error::chain(&error), "nodes not marked as unknown");
         }
+        restarting
     }
 
     /// Apart from [`Shared::watch_heartbeats`], which waits for its commits: a slow disk is no process that stands still.
@@ -187,17 +199,22 @@ impl Shared {
     async fn watch_heartbeats(&self) {
         let clock = self.surroundings.clock.as_ref();
         loop {
-            let managers = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
-            let expired = self.sessions.expire(self.period(), managers > 2);
-            if !expired.doubted.is_empty() {
-                self.doubt(&expired.doubted).await;
-            }
-            if !expired.given_up.is_empty() {
-                self.give_up(&expired.given_up).await;
-            }
-            let left = expired.next.map_or(TURN, |at| at.saturating_duration_since(clock.instant()).min(TURN));
-            clock.sleep(left).await;
+            let next = self.expire().await;
+            clock.sleep(next.map_or(TURN, |at| at.saturating_duration_since(clock.instant()).min(TURN))).await;
         }
+    }
+
+    /// Writes down whose time is over. Returns when the next one's is.
+    async fn expire(&self) -> Option<Instant> {
+        let managers = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
+        let expired = self.sessions.expire(self.period(), managers > 2);
+        if !expired.doubted.is_empty() {
+            self.doubt(&expired.doubted).await;
+        }
+        if !expired.given_up.is_empty() {
+            self.give_up(&expired.given_up).await;
+        }
+        expired.next
     }
 
     /// Marks nodes as of unknown state: they get no new tasks, and keep those that they have.
@@ -273,6 +290,20 @@ impl Shared {
                 Ok(())
             }
             Ok(()) => Ok(()),
+        }
+    }
+
+    /// Notes that a manager's agent stops to start again, if another may lead meanwhile. The agent does not wait for it.
+    async fn note_restart(&self, id: &NodeId) {
+        let view = self.store.view();
+        let is_other_manager = |node: &Arc<Node>| node.id != *id && node.manager_status.is_some();
+        let is_manager = view.nodes().get(id).is_some_and(|node| node.manager_status.is_some());
+        if !is_manager || !view.nodes().values().any(is_other_manager) {
+            return;
+        }
+        let noted = self.nodes.make(vec![id.clone()], |node| RESTARTS.clone_into(&mut node.status.message));
+        if let Err(error) = noted.await {
+            tracing::debug!(node.id = %id, error = crate::error::chain(&error), "no other leader will wait for the node");
         }
     }
 
@@ -414,6 +445,9 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.loads.tell(&view, &caller.node_id, busy_quarters);
         let measured_tasks = usage::measured(&view, &caller.node_id);
         self.shared.note(&caller.node_id, network_report).await?;
+        if returns {
+            self.shared.note_restart(&caller.node_id).await;
+        }
         // Spread over time, or all nodes would call at once after a change of the leader.
         let next = period.mul_f64(self.shared.surroundings.chance.within(0.9..1.1));
         Ok(Response::new(HeartbeatResponse { period_ns: nanoseconds(next), measured_tasks }))
@@ -492,7 +526,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.sessions.forget(&caller.node_id);
         let now_ns = self.shared.surroundings.clock.now_ns();
         let changed = self.shared.nodes.make(vec![caller.node_id.clone()], move |node| {
-            set_state(node, NodeState::Down, "the node left the swarm", now_ns);
+            set_state(node, NodeState::Down, Node::LEFT, now_ns);
         });
         changed.await.map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(node.id = %caller.node_id, "node left");

@@ -294,6 +294,16 @@ impl Sessions {
         });
     }
 
+    /// A node that is expected has had its time, unless it has come.
+    pub(super) fn miss(&self, node: &NodeId) {
+        let now = self.now();
+        self.with(|nodes| {
+            if let Some(entry) = nodes.get_mut(node).filter(|entry| entry.session.is_none() && entry.sign.is_some()) {
+                entry.lost = Some(now);
+            }
+        });
+    }
+
     /// To be called every second. Where it was not, this process stood still and not the nodes: all that are waited for get
     /// their time anew.
     pub(super) fn turn(&self) {

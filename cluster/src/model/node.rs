@@ -68,6 +68,9 @@ pub struct Node {
 }
 
 impl Node {
+    /// What is shown of one that has left.
+    pub(crate) const LEFT: &str = "the node left the swarm";
+
     /// As its machine calls it; empty before it first registered.
     pub fn hostname(&self) -> &str {
         self.description.as_ref().map_or("", |description| &description.hostname)
@@ -89,8 +92,13 @@ impl Node {
     }
 
     /// Whether it is known not to answer.
-    pub(crate) fn is_down(&self) -> bool {
+    pub fn is_down(&self) -> bool {
         self.status.state == NodeState::Down
+    }
+
+    /// Whether it has said that it leaves the swarm. It never comes back as the same.
+    pub(crate) fn has_left(&self) -> bool {
+        self.is_down() && self.status.message == Self::LEFT
     }
 
     /// What its machine has; `None` before it first registered.

@@ -135,6 +135,11 @@ impl Active {
         self.manager.borrow().as_ref().map(|manager| manager.gate())
     }
 
+    /// What keeps it from being the manager that its certificate says it is.
+    pub(super) fn why_no_manager(&self) -> Option<String> {
+        Some(get(&self.error)).filter(|error| !error.is_empty() && self.role() == NodeRole::Manager)
+    }
+
     /// Who this node is.
     pub(super) fn identity(&self) -> Caller {
         self.tls.current().identity.clone()

@@ -133,6 +133,8 @@ pub(super) enum Standing {
     Outside,
     /// It is a manager whose keys nobody has opened since its agent was started.
     Locked,
+    /// It is in one, and its files cannot be used: why.
+    Damaged(String),
     /// It takes part.
     Member(Arc<Active>),
 }
@@ -183,6 +185,9 @@ impl Local for LocalService {
     async fn info(&self, _request: Request<InfoRequest>) -> Result<Response<InfoResponse>, Status> {
         Ok(Response::new(match self.standing().await {
             Standing::Outside => InfoResponse::default(),
+            Standing::Damaged(error) => {
+                InfoResponse { state: LocalState::Error.into(), error, ..InfoResponse::default() }
+            }
             Standing::Locked => InfoResponse {
                 state: LocalState::Locked.into(),
                 error: NodeError::Locked.to_string(),
@@ -212,6 +217,7 @@ impl Local for LocalService {
         match self.standing().await {
             Standing::Outside => Err(refused(ErrorKind::NotInSwarm, NO_SWARM)),
             Standing::Locked => Err(status(&NodeError::Locked)),
+            Standing::Damaged(reason) => Err(refused(ErrorKind::Internal, &reason)),
             Standing::Member(active) => match active.quorum().await {
                 Some(managers) => Ok(Response::new(QuorumResponse { managers })),
                 None => Err(refused(ErrorKind::NotAManager, NO_MANAGER)),
@@ -310,6 +316,7 @@ impl Entrance {
         let active = match self.service.standing().await {
             Standing::Outside => return Err(refused(ErrorKind::NotInSwarm, NO_SWARM)),
             Standing::Locked => return Err(status(&NodeError::Locked)),
+            Standing::Damaged(reason) => return Err(refused(ErrorKind::Internal, &reason)),
             Standing::Member(active) => active,
         };
         if let Some(mut gate) = active.gate() {
@@ -322,7 +329,8 @@ impl Entrance {
             };
         }
         if !attachment {
-            return Err(refused(ErrorKind::NotAManager, NO_MANAGER));
+            let hindered = active.why_no_manager().map(|reason| format!("This manager does not work: {reason}"));
+            return Err(refused(ErrorKind::NotAManager, hindered.as_deref().unwrap_or(NO_MANAGER)));
         }
         let managers = active.managers();
         let channel = managers.channel(Lane::Calls).await.map_err(|error| Status::unavailable(error.to_string()))?;

@@ -30,8 +30,8 @@ use crate::control::ControlService;
 use crate::dispatcher::Dispatcher;
 use crate::images::Broker;
 use crate::logs::LogBroker;
-use crate::model::ManagerStatus;
-use crate::raft::{FileSystem, MembershipService, Node, RaftNode, RaftSettings};
+use crate::model::{ManagerStatus, NodeId};
+use crate::raft::{FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings};
 use crate::scheduler::{Hearsay, Merits};
 use crate::store::{LEVEL, ProposeError, Store};
 use crate::surroundings::Surroundings;
@@ -279,11 +279,18 @@ async fn lead(
 ) {
     let mut leadership = raft.leadership();
     loop {
+        let mut predecessor = None;
+        let has_won = |now: &Leadership| {
+            if !now.leading && now.leader.is_some() {
+                predecessor.clone_from(&now.leader);
+            }
+            now.leading
+        };
         // Cancel safe: both arms only wait. Who is stopped leads until raft is.
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            won = leadership.wait_for(|now| now.leading) => if won.is_err() { return },
+            won = leadership.wait_for(has_won) => if won.is_err() { return },
         }
         if let Err(error) = prepare(&raft, &parts, &mut first).await {
             tracing::warn!(error = crate::error::chain(&error), "won the leadership, but cannot use it yet");
@@ -293,7 +300,7 @@ async fn lead(
         tracing::info!("this manager leads");
         let term = stop.child_token();
         let brains = TaskTracker::new();
-        routes.send_replace(Some(start_brains(&raft, &parts, &brains, &term)));
+        routes.send_replace(Some(start_brains(&raft, &parts, predecessor, &brains, &term)));
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => {}
@@ -352,7 +359,22 @@ fn hearsay(images: &Broker, dispatcher: &Dispatcher) -> Hearsay {
     Arc::new(move |image| Merits { having: images.having(image), busy: dispatcher.loads() })
 }
 
-fn start_brains(raft: &Arc<RaftNode>, parts: &Parts, tasks: &TaskTracker, stop: &CancellationToken) -> Routes {
+/// The node of the leader whom this member has followed last, if it has not answered within the time that a worker has to come back.
+async fn fallen(raft: Arc<RaftNode>, parts: Parts, predecessor: Option<Member>) -> Option<NodeId> {
+    let predecessor = predecessor?;
+    parts.surroundings.clock.sleep(parts.timing.return_of_node()).await;
+    // One that was demoted is not asked any more.
+    let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
+    (is_member && !raft.is_reachable(predecessor.raft_id)).then(|| predecessor.node_id.into())
+}
+
+fn start_brains(
+    raft: &Arc<RaftNode>,
+    parts: &Parts,
+    predecessor: Option<Member>,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) -> Routes {
     let store: Arc<dyn Store> = raft.clone();
     let given = || parts.surroundings.clone();
     let dispatcher = Dispatcher::new(store.clone(), parts.timing, given(), stop.clone());
@@ -375,8 +397,8 @@ fn start_brains(raft: &Arc<RaftNode>, parts: &Parts, tasks: &TaskTracker, stop: 
         async move { logs.run().await }
     });
     tasks.spawn({
-        let dispatcher = dispatcher.clone();
-        async move { dispatcher.run().await }
+        let (dispatcher, fallen) = (dispatcher.clone(), fallen(raft.clone(), parts.clone(), predecessor));
+        async move { dispatcher.run(fallen).await }
     });
     let ca = CaService::new(store, given(), parts.files.root_pem().unwrap_or_default());
     Routes::new(ControlServer::new(control).max_decoding_message_size(REQUEST_BYTES_MAX))

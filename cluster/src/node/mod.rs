@@ -288,6 +288,13 @@ impl Node {
                 self.service.set_standing(Standing::Locked);
                 Ok(Standing::Locked)
             }
+            // Only an agent can have it leave.
+            Err(error @ NodeError::Damaged { .. }) => {
+                let reason = crate::error::chain(&error);
+                tracing::error!(error = reason, "this node takes no part in the swarm");
+                self.service.set_standing(Standing::Damaged(reason.clone()));
+                Ok(Standing::Damaged(reason))
+            }
             Err(error) => Err(error),
         }
     }
@@ -315,7 +322,7 @@ impl Node {
                     answer.fail(&NodeError::Locked);
                     Next::Stay
                 }
-                Standing::Locked | Standing::Member(_) => {
+                Standing::Locked | Standing::Damaged(_) | Standing::Member(_) => {
                     answer.fail(&setup::already_joined());
                     Next::Stay
                 }
@@ -324,7 +331,7 @@ impl Node {
                 }
             },
             Command::Join { request, answer } => match standing {
-                Standing::Locked | Standing::Member(_) => {
+                Standing::Locked | Standing::Damaged(_) | Standing::Member(_) => {
                     answer.fail(&setup::already_joined());
                     Next::Stay
                 }
@@ -363,12 +370,13 @@ impl Node {
             Standing::Outside => Err(not_joined()),
             Standing::Member(active) => active.leave(force, &self.layout).await,
             Standing::Locked if !force => Err(NodeError::Locked),
-            Standing::Locked => {
+            Standing::Damaged(reason) if !force => Err(NodeError::refused(ErrorKind::Internal, reason)),
+            Standing::Locked | Standing::Damaged(_) => {
                 self.config.executor.leave().await?;
                 self.layout.forget()?;
                 Ok(Some(
-                    "the other managers do not know that this node left, as its keys were locked: demote it there with \
-                     \"skep node demote\" and remove it with \"skep node rm\""
+                    "the managers do not know that this node left, as its keys were locked or damaged: if it was one of them, \
+                     demote it there with \"skep node demote\"; remove it with \"skep node rm\""
                         .to_owned(),
                 ))
             }
@@ -379,6 +387,7 @@ impl Node {
         match standing {
             Standing::Outside => Err(not_joined()),
             Standing::Member(_) => Err(NodeError::refused(ErrorKind::Conflict, "swarm is not locked")),
+            Standing::Damaged(reason) => Err(NodeError::refused(ErrorKind::Internal, reason)),
             Standing::Locked => {
                 let active = self.activate(Some(&UnlockKey::parse(key)?), None).await?;
                 tracing::info!("this manager was unlocked");

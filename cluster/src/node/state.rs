@@ -303,7 +303,10 @@ impl Files {
     /// If the files cannot be read, or are not what they should be.
     pub(super) fn credentials(&self, clock: &Arc<dyn Clock>) -> Result<Credentials, NodeError> {
         let node = self.node_pem()?;
-        Ok(Credentials::from_pem(&self.root_pem()?, &node, &node, clock)?)
+        Credentials::from_pem(&self.root_pem()?, &node, &node, clock).map_err(|error| NodeError::Damaged {
+            path: self.certificate("node.pem"),
+            reason: format!("{} (or root-ca.crt beside it is)", crate::error::chain(&error)),
+        })
     }
 
     /// What seals the raft files.

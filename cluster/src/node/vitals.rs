@@ -17,6 +17,7 @@ impl Vitals {
             None => Some("the agent is starting".to_owned()),
             Some(Standing::Outside) => Some("this node is in no swarm".to_owned()),
             Some(Standing::Locked) => Some(super::NodeError::Locked.to_string()),
+            Some(Standing::Damaged(reason)) => Some(reason),
             Some(Standing::Member(active)) => active.hindrance(),
         }
     }

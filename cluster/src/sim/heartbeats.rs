@@ -17,8 +17,8 @@ use super::managers::VirtualClock;
 use crate::api::dispatcher_server::Dispatcher as Service;
 use crate::api::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
 use crate::dispatcher::Dispatcher;
-use crate::model::{NetworkReport, Node, Task, TaskState, TaskStatus};
-use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View, create};
+use crate::model::{NetworkReport, Node, NodeState, Task, TaskState, TaskStatus};
+use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View, create, update};
 use crate::surroundings::{Clock, Surroundings, SystemChance};
 use crate::timing::Timing;
 use crate::wire::Caller;
@@ -97,7 +97,7 @@ async fn a_slow_commit_gives_no_dead_node_more_time() {
     let dispatcher = dispatcher(&store, &stop);
     let running = tokio::spawn({
         let dispatcher = dispatcher.clone();
-        async move { dispatcher.run().await }
+        async move { dispatcher.run(async { None }).await }
     });
     let mut sessions = Vec::new();
     for number in 0..10 {
@@ -124,7 +124,7 @@ async fn with_one_node(talk: impl AsyncFnOnce(&Hampered, &Dispatcher)) {
     let store = Hampered::new(&VirtualClock::new(), 1).await;
     let dispatcher = dispatcher(&store, &CancellationToken::new());
     tokio::select! {
-        () = dispatcher.run() => panic!("it ends when it is told to"),
+        () = dispatcher.run(async { None }) => panic!("it ends when it is told to"),
         () = talk(store.as_ref(), &dispatcher) => {}
     }
 }
@@ -199,7 +199,7 @@ async fn a_thousand_nodes_that_come_at_once_to_a_new_leader_cost_little() {
         let dispatcher = dispatcher(&store, &CancellationToken::new());
         let all = join_all((0..NODES).map(|number| told(&dispatcher, &clock, number)));
         let told = tokio::select! {
-            () = dispatcher.run() => panic!("it ends when it is told to"),
+            () = dispatcher.run(async { None }) => panic!("it ends when it is told to"),
             told = all => told,
         };
         let entries = store.view().version() - before;
@@ -208,4 +208,34 @@ async fn a_thousand_nodes_that_come_at_once_to_a_new_leader_cost_little() {
         assert!(most.len() <= 4 && most.iter().sum::<usize>() < 1024, "{most:?} octets");
         assert!(told.iter().all(|messages| messages.len() >= 2), "everybody has a session and a task");
     }
+}
+
+/// What a new leader takes the second of three managers for, a moment after it is known that this one has led and does not answer.
+async fn state_of_the_fallen(returns: bool) -> NodeState {
+    let clock = VirtualClock::new();
+    let store = Hampered::new(&clock, 3).await;
+    let manager = |node: &Arc<Node>| update(Node { manager_status: Some(Default::default()), ..Node::clone(node) });
+    store.propose(store.view().nodes().values().map(manager).collect()).await.unwrap();
+    let before = dispatcher(&store, &CancellationToken::new());
+    let talk = async {
+        let (_other, (session_id, _stream)) = (register(&before, 2).await, register(&before, 1).await);
+        before.heartbeat(from_node(1, HeartbeatRequest { session_id, returns, ..Default::default() })).await.unwrap();
+    };
+    tokio::select! {
+        () = before.run(async { None }) => panic!("it ends when it is told to"),
+        () = talk => {}
+    }
+    let after = dispatcher(&store, &CancellationToken::new());
+    tokio::select! {
+        () = after.run(async { Some(name(1).into()) }) => panic!("it ends when it is told to"),
+        () = clock.sleep(Duration::from_millis(100)) => {}
+    }
+    assert!(!store.view().nodes()["node2"].is_down(), "the others have their time");
+    store.view().nodes()["node1"].status.state
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_leader_is_not_waited_for_unless_it_has_said_that_it_returns() {
+    assert_eq!(state_of_the_fallen(false).await, NodeState::Down);
+    assert_eq!(state_of_the_fallen(true).await, NodeState::Unknown);
 }

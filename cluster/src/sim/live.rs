@@ -75,7 +75,7 @@ impl Leader {
                     result = served => result.unwrap(),
                 }
             }),
-            tokio::spawn(async move { dispatcher.run().await }),
+            tokio::spawn(async move { dispatcher.run(async { None }).await }),
             tokio::spawn(brains),
         ];
         Self { addr, logs, looks, stop, tasks }

@@ -206,6 +206,7 @@ fn managers_die_one_by_one_and_all_at_once() {
         let scaled = two.skep(&["service", "scale", "-d", "web=4"]);
         (scaled.code == 0).then_some(()).ok_or(scaled.to_string())
     });
+    wait_status(two, "node1", "Down");
     wait_running(two, "web", 4);
     let status = two.skep(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]).ok();
     assert!(status.contains(" Leader") && !status.contains("node1 Leader"), "{status}");

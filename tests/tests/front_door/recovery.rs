@@ -166,3 +166,24 @@ fn one_of_three_managers_goes_on_when_the_others_are_lost_for_good() {
         swarm::fetch(three, two, 8080, "/").map(|page| assert!(page.contains(&welcome("latest"))))
     });
 }
+
+#[test]
+fn a_node_whose_files_are_damaged_says_which_and_can_leave() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    for (file, length) in [("state.json", 0), ("certificates/node.pem", 0), ("raft/log", 1000)] {
+        swarm::init(node);
+        node.kill_agent();
+        let path = node.root.join("swarm").join(file);
+        std::fs::File::options().write(true).open(path).unwrap().set_len(length).unwrap();
+        node.start_agent().unwrap();
+        wait_until(Duration::from_secs(30), &format!("{file} to be named"), || {
+            let said = node.skep(&["service", "ls"]);
+            said.stderr.contains(&format!("{file} is damaged")).then_some(()).ok_or(said.to_string())
+        });
+        node.skep(&["swarm", "leave", "--force"]).ok();
+        wait_until(Duration::from_secs(30), "the agent to end", || {
+            node.agents().is_empty().then_some(()).ok_or("it runs".to_owned())
+        });
+    }
+}

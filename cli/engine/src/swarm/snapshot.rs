@@ -65,6 +65,13 @@ pub fn describe(path: &Path, key: Option<&Path>) -> Result<Description> {
     described.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
+/// Where a file is or will be, however it is spelled.
+fn place_of(path: &Path) -> Option<std::path::PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let to_be = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+    path.canonicalize().ok().or_else(to_be).or(Some(path.clone()))
+}
+
 impl Swarm {
     /// Saves the swarm's state as it is now, and beside it the key with which it is sealed. A key that is there already is used again:
     /// earlier states may be sealed with it.
@@ -72,7 +79,7 @@ impl Swarm {
     /// # Errors
     /// What the manager says, and if one of the files cannot be written: then a former state and its key are as they were.
     pub async fn save_snapshot(&self, path: &Path, key_path: &Path) -> Result<Description> {
-        if path == key_path {
+        if place_of(path) == place_of(key_path) {
             return Err(Error::bad_argument("the key needs a file of its own"));
         }
         let (key, is_new) = match key_path.exists() {

@@ -48,6 +48,7 @@ impl Agent {
             return Ok(Self { client, started: None });
         }
         let log = log_file(engine);
+        let said_before = std::fs::metadata(&log).map_or(0, |metadata| metadata.len());
         let mut child = spawn(engine, program, &log)?;
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -55,7 +56,7 @@ impl Agent {
                 return Ok(Self { client, started: Some(child) });
             }
             if let Some(status) = child.try_wait().map_err(|failure| failed("cannot wait for the agent", &failure))? {
-                let words = last_lines(&log);
+                let words = last_lines(&log, said_before);
                 return Err(unavailable(format!("the swarm agent ended at once ({status}): {words}")));
             }
             if Instant::now() > deadline {
@@ -131,8 +132,10 @@ fn unavailable(words: String) -> Error {
     Error::new(ErrorKind::Unavailable, words)
 }
 
-fn last_lines(log: &Path) -> String {
-    let text = std::fs::read_to_string(log).unwrap_or_default();
+/// Of what was written behind the first `skipped` bytes; a log that is shorter was begun anew.
+fn last_lines(log: &Path, skipped: u64) -> String {
+    let bytes = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(usize::try_from(skipped).ok().and_then(|at| bytes.get(at..)).unwrap_or(&bytes));
     let lines: Vec<&str> = text.lines().rev().take(3).collect();
     match lines.is_empty() {
         true => format!("it left no word in {}", log.display()),

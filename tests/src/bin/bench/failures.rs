@@ -9,7 +9,7 @@ use skep_tests::{Lab, Node, wait_until};
 const MANAGERS: usize = 3;
 const TASKS: usize = 4;
 
-/// Kills the leader `rounds` times, then a worker's agent and a worker's cable, and prints how long each was felt.
+/// Kills the leader `rounds` times, then the agent and the cable of a worker and of a leader, and prints how long each was felt.
 pub(crate) fn measure(rounds: usize) -> Result<()> {
     let lab = Lab::new(4)?;
     swarm::form(&lab, MANAGERS);
@@ -20,11 +20,16 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         Ok(())
     };
     let killed: Result<Vec<Duration>> =
-        (0..rounds.min(5)).map(|_| lose_worker(&lab, agent, Node::start_agent)).collect();
+        (0..rounds.min(5)).map(|_| lose_node(&lab, lab.node(MANAGERS + 1), agent, Node::start_agent)).collect();
     print("agent killed, to its tasks elsewhere", killed?, "6 s");
     let cut: Result<Vec<Duration>> =
-        (0..rounds.min(5)).map(|_| lose_worker(&lab, Node::partition, Node::heal)).collect();
+        (0..rounds.min(5)).map(|_| lose_node(&lab, lab.node(MANAGERS + 1), Node::partition, Node::heal)).collect();
     print("machine silent, to its tasks elsewhere", cut?, "6 s");
+    let of_leader = |lose: &dyn Fn(&Node) -> Result<()>, find: fn(&Node) -> Result<()>| -> Result<Vec<Duration>> {
+        (0..rounds.min(5)).map(|_| lose_node(&lab, leader(&lab)?, lose, find)).collect()
+    };
+    print("leader killed, to its tasks elsewhere", of_leader(&agent, Node::start_agent)?, "6 s");
+    print("leader silent, to its tasks elsewhere", of_leader(&Node::partition, Node::heal)?, "6 s");
     Ok(())
 }
 
@@ -35,12 +40,17 @@ fn print(what: &str, mut times: Vec<Duration>, promised: &str) {
     println!("{what}: median {median:.2} s, worst of {} {worst:.2} s; at most {promised} is promised", times.len());
 }
 
+fn leader(lab: &Lab) -> Result<&Node> {
+    let listed = lab.node(1).try_skep(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
+    let name = listed.stdout.lines().find_map(|line| line.strip_suffix(" Leader"));
+    lab.nodes.iter().find(|node| Some(node.name.as_str()) == name).context("nobody leads")
+}
+
 /// From the end of the leader's agent to the end of a write that another manager was asked for at once.
 fn lose_leader(lab: &Lab, round: usize) -> Result<Duration> {
     let managers = &lab.nodes[..MANAGERS];
-    let listed = managers[0].try_skep(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
-    let leader = listed.stdout.lines().find_map(|line| line.strip_suffix(" Leader")).context("nobody leads")?;
-    let (gone, left): (Vec<&Node>, Vec<&Node>) = managers.iter().partition(|node| node.name == leader);
+    let leader = leader(lab)?;
+    let (gone, left): (Vec<&Node>, Vec<&Node>) = managers.iter().partition(|node| node.name == leader.name);
     let label = format!("round={round}");
     let write = ["node", "update", "--label-add", &label, "node4"];
     let begun = Instant::now();
@@ -59,24 +69,29 @@ fn lose_leader(lab: &Lab, round: usize) -> Result<Duration> {
     Ok(took)
 }
 
-/// From the loss of the only worker to the moment when all tasks run on other nodes.
-fn lose_worker(lab: &Lab, lose: impl Fn(&Node) -> Result<()>, find: impl Fn(&Node) -> Result<()>) -> Result<Duration> {
-    let (manager, worker) = (lab.node(1), lab.node(MANAGERS + 1));
+/// From the loss of a node to the moment when all tasks run on other nodes.
+fn lose_node(
+    lab: &Lab,
+    lost: &Node,
+    lose: impl Fn(&Node) -> Result<()>,
+    find: impl Fn(&Node) -> Result<()>,
+) -> Result<Duration> {
+    let manager = lab.node(if lost.name == "node1" { 2 } else { 1 });
     let replicas = TASKS.to_string();
     manager
         .skep(&["service", "create", "-d", "--name", "moved", "--replicas", &replicas, "busybox", "sleep", "1000"])
         .ok();
     wait_running(manager, "moved", TASKS);
     let begun = Instant::now();
-    lose(worker)?;
+    lose(lost)?;
     wait_until(Duration::from_secs(60), "the tasks to run elsewhere", || {
         let tasks = running(manager, "moved");
-        let elsewhere = tasks.iter().filter(|task| task.node != worker.name).count();
+        let elsewhere = tasks.iter().filter(|task| task.node != lost.name).count();
         (elsewhere == TASKS).then_some(()).ok_or(format!("{tasks:#?}"))
     });
     let took = begun.elapsed();
-    find(worker)?;
-    wait_status(manager, &worker.name, "Ready");
+    find(lost)?;
+    wait_status(manager, &lost.name, "Ready");
     manager.skep(&["service", "rm", "moved"]).ok();
     Ok(took)
 }
