@@ -183,6 +183,11 @@ pub trait Executor: Send + Sync + 'static {
         NetworkReport::default()
     }
 
+    /// Returns when that report has news that should not wait for the next heartbeat. Cancel safe.
+    async fn network_news(&self) {
+        std::future::pending().await
+    }
+
     /// How many quarters of the machine's processors are wanted.
     fn busy_quarters(&self) -> u32 {
         0

@@ -68,6 +68,15 @@ pub(super) async fn run(
         let (newest, begun) = (wanted.borrow_and_update().clone(), clock.instant());
         let is_made = |newest: &Wanted| made.as_ref().is_some_and(|made| Arc::ptr_eq(made, &newest.network));
         let is_news = newest.as_ref().is_some_and(|newest| !is_made(newest));
+        if let Some(newest) = newest.as_ref().filter(|_| is_news) {
+            // No task is to join what is about to go.
+            let staying: BTreeSet<&NetworkId> = newest.network.tables.networks.iter().map(|it| &it.id).collect();
+            carried.send_if_modified(|carried| {
+                carried.networks.retain(|id| staying.contains(id));
+                // Nobody waits for a network to go.
+                false
+            });
+        }
         let span = span(is_news);
         let pause = match newest {
             None => Duration::MAX,

@@ -199,9 +199,9 @@ async fn heartbeat(
                 let mut period = Duration::from_nanos(answer.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
                 while !period.is_zero() {
                     let pause = period.min(shared.lease.period());
-                    clock.sleep(pause).await;
+                    let has_news = clock.limit(pause, config.executor.network_news()).await.is_ok();
                     // A task that depends on it may have come meanwhile.
-                    period = if local.has_single() { Duration::ZERO } else { period - pause };
+                    period = if has_news || local.has_single() { Duration::ZERO } else { period - pause };
                 }
             }
             Err(error) => return error,

@@ -17,7 +17,7 @@ use super::network::Carried;
 use super::reporter::Reporter;
 use super::step::{Action, advance, starting_up, step};
 use crate::executor::{Controller, ExecutorError, Observed};
-use crate::model::{PREDEFINED_NETWORKS, PublishMode, Task, TaskState, TaskStatus, blob_references};
+use crate::model::{NOT_ADJUSTED, PREDEFINED_NETWORKS, PublishMode, Task, TaskState, TaskStatus, blob_references};
 use crate::surroundings::Clock;
 use crate::traces::{TRACED, traced};
 
@@ -40,9 +40,6 @@ const ALONE: &str = "stopped: no manager was heard of, and another task may have
 
 /// What is said of a task that is held up by what its service has to run once it has started: that may take as long as it likes.
 const HELD_UP: &str = "its post_start hooks have not ended yet";
-
-/// How the reason begins why a container that runs is not as it should be.
-const NOT_ADJUSTED: &str = "not changed yet: ";
 
 /// What the managers want of a task.
 #[derive(Debug, Clone, PartialEq)]
@@ -209,7 +206,12 @@ impl TaskManager {
                     self.hand_on_lease().await;
                     self.wait(true).await
                 }
-                Err(error) => self.pause("secrets and configs cannot be changed", &error).await,
+                Err(error) => {
+                    // Whichever versions it is to have next, they are handed over, and this is told no more.
+                    self.given = None;
+                    self.hand_on_lease().await;
+                    self.pause("secrets and configs cannot be changed", &error).await
+                }
             },
             Action::Wait => self.wait(true).await,
             Action::WaitNetwork => self.wait_network().await,

@@ -9,7 +9,7 @@ use crate::api::{
     UpdateAttachmentRequest, UpdateAttachmentResponse,
 };
 use crate::error::Error;
-use crate::model::{Attachment, Network};
+use crate::model::{Attachment, Network, NodeState};
 use crate::store::{View, create, remove, update};
 use crate::wire::Caller;
 
@@ -32,14 +32,16 @@ impl ControlService {
                     let name = network.name();
                     return Err(Error::forbidden(format!("network {name} not manually attachable")));
                 }
-                let mut attachments = view.attachments().values();
-                let existing = attachments.find(|a| {
-                    a.container_id == request.container_id
-                        && a.network_id == network.id
-                        && a.node_id == *request.node_id
-                });
-                if let Some(existing) = existing {
-                    return Ok((vec![], existing.id.clone()));
+                let is_here = |stored: &Attachment| stored.node_id == *request.node_id;
+                // A manager that goes on with a saved state is another node than it was. No worker is believed that.
+                let is_left = |stored: &Attachment| {
+                    caller.as_ref().is_some_and(Caller::is_manager)
+                        && view.nodes().get(&stored.node_id).is_none_or(|node| node.status.state != NodeState::Ready)
+                };
+                let mut own = of_container(view, &request.container_id, &network.id).into_iter();
+                if let Some(stored) = own.find(|stored| is_here(stored) || is_left(stored)) {
+                    let moved = Attachment { node_id: request.node_id.as_str().into(), ..stored.clone() };
+                    return Ok((Vec::from_iter((!is_here(stored)).then(|| update(moved))), stored.id.clone()));
                 }
                 let attachment = Attachment {
                     id: self.surroundings.chance.id().into(),

@@ -16,6 +16,8 @@ use crate::store::{View, create, remove, update};
 #[serde(default)]
 struct Account {
     username: String,
+    /// The registry has just refused them. No client of docker's says so.
+    refused: bool,
 }
 
 /// Puts the credentials that came with a specification where they are kept. `id` names a new object, `now_ns` is in
@@ -79,13 +81,18 @@ pub(super) fn unused<'a>(view: &'a View, changed: &'a Service) -> impl Iterator<
     unused.map(|login| remove(ObjectKind::Blob, login.id.clone()))
 }
 
-/// `ACCOUNT@REGISTRY`. What is no account's is the service's own.
+/// `ACCOUNT@REGISTRY`. What is no account's is the service's own, and so is what may be a password of before.
 fn name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let json = GeneralPurpose::new(&base64::alphabet::URL_SAFE, config).decode(header.trim()).ok();
     let account = json.and_then(|json| serde_json::from_slice::<Account>(&json).ok());
     let account = account.ok_or_else(|| Error::bad_argument("the credentials for the registry cannot be read"))?;
-    let account = if account.username.is_empty() { &spec.annotations.name } else { &account.username };
+    let service = &spec.annotations.name;
+    let account = match account {
+        Account { username, .. } if username.is_empty() => service.clone(),
+        Account { username, refused: true } => format!("{username}:{service}"),
+        Account { username, .. } => username,
+    };
     Ok(format!("{account}@{}", registry(&spec.task.container.image)))
 }
 

@@ -162,10 +162,10 @@ fn check_unused(view: &View, network: &Network) -> Result<(), Error> {
         return Err(Error::in_use(format!("network {name} is in use by task {}", task.id)));
     }
     if let Some(attachment) = view.attachments().values().find(|attachment| attachment.network_id == network.id) {
-        return Err(Error::in_use(format!(
-            "network {name} is in use by container {} on node {}",
-            attachment.container_name, attachment.node_id
-        )));
+        let (container, node) = (&attachment.container_name, &attachment.node_id);
+        let is_down = view.nodes().get(node).is_some_and(|node| node.is_down());
+        let remedy = if is_down { ", which is down: `node rm` it if it is gone for good" } else { "" };
+        return Err(Error::in_use(format!("network {name} is in use by container {container} on node {node}{remedy}")));
     }
     Ok(())
 }

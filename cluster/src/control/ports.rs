@@ -1,10 +1,15 @@
 //! Who else has a port that a service is to publish: the swarm itself, another service, or a node's own program.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
+use super::ControlService;
 use crate::error::Error;
-use crate::model::{DATA_PATH_PORT_DEFAULT, IMAGE_PORT, PortConfig, PortProtocol, PublishMode, Service};
+use crate::model::{DATA_PATH_PORT_DEFAULT, IMAGE_PORT, PortConfig, PortProtocol};
 use crate::store::View;
+
+/// Within so many milliseconds a node has told that a container's ports are free.
+const REPORT_MS: u64 = 500;
 
 /// Checks the ports that a service is to have; `own`: its id on an update.
 ///
@@ -14,29 +19,31 @@ pub(super) fn check(view: &View, ports: &[PortConfig], own: Option<&str>) -> Res
     check_own_ports(view, ports)?;
     check_listeners(view, ports, own)?;
     check_host_addresses(view, ports)?;
-    let others = || view.services().values().filter(|other| !other.pending_delete && Some(other.id.as_str()) != own);
     for port in ports.iter().filter(|port| port.published_port != 0) {
-        for other in others() {
-            for taken in ports_of(other).filter(|taken| is_same_port(taken, port)) {
-                let text = format!(
-                    "port '{}' is already in use by service '{}' ({})",
-                    port.published_port,
-                    other.name(),
-                    other.id
-                );
-                // Two services may publish the same port in host mode: the scheduler keeps them on different nodes.
-                match (port.publish_mode, taken.publish_mode) {
-                    (PublishMode::Host, PublishMode::Host) => {}
-                    (PublishMode::Ingress, PublishMode::Ingress) => return Err(Error::bad_argument(text)),
-                    (_, PublishMode::Host) => {
-                        return Err(Error::bad_argument(format!("{text} as a host-published port")));
-                    }
-                    (_, PublishMode::Ingress) => return Err(Error::bad_argument(format!("{text} as an ingress port"))),
-                }
-            }
-        }
+        let mut others = view.services().values().filter(|other| Some(other.id.as_str()) != own);
+        let Some((other, taken)) = others.find_map(|other| Some((other, other.port_against(port)?))) else { continue };
+        let mode = match (port.is_ingress(), taken.is_ingress()) {
+            (true, true) => "",
+            (_, false) => " as a host-published port",
+            (false, true) => " as an ingress port",
+        };
+        let (number, name, id) = (port.published_port, other.name(), &other.id);
+        return Err(Error::bad_argument(format!("port '{number}' is already in use by service '{name}' ({id}){mode}")));
     }
     Ok(())
+}
+
+impl ControlService {
+    /// Waits a moment where a node is said to have one of the ports: who has just removed a container there may be here before the
+    /// node's word of it. `own` names the service on an update.
+    pub(super) async fn outwait_listeners(&self, ports: &[PortConfig], own: Option<&str>) {
+        let is_free = |view: &Arc<View>| check_listeners(view, ports, own).is_ok();
+        if !is_free(&self.store.view()) {
+            let mut views = self.store.watch();
+            // Where it stays so, it is refused.
+            let _ = self.surroundings.clock.limit(self.timing.scale(REPORT_MS), views.wait_for(is_free)).await;
+        }
+    }
 }
 
 /// The ports by which the nodes reach each other are theirs: published, they would lead into the mesh on every node.
@@ -68,14 +75,13 @@ fn check_own_ports(view: &View, ports: &[PortConfig]) -> Result<(), Error> {
 /// such a node is left out.
 fn check_listeners(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     let stored = own.and_then(|id| view.services().get(id));
-    let is_new =
-        |port: &&PortConfig| stored.is_none_or(|service| !ports_of(service).any(|had| is_same_port(had, port)));
+    let is_new = |port: &&PortConfig| stored.is_none_or(|service| !service.ports().any(|had| had.is_same_port(port)));
     let everywhere = |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && port.host_ip.is_empty();
     for port in ports.iter().filter(everywhere).filter(is_new) {
         let mut nodes = view.nodes().values().filter(|node| !node.is_down());
         if let Some(node) = nodes.find(|node| node.listens_at(port.protocol, port.published_port)) {
             return Err(Error::conflict(format!(
-                "port '{}' is in use on node {}: stop the program that listens there, or publish another one",
+                "port '{}' is in use on node {}: stop the program or container that has it, or publish another one",
                 port.published_port,
                 node.hostname()
             )));
@@ -99,21 +105,13 @@ fn check_host_addresses(view: &View, ports: &[PortConfig]) -> Result<(), Error> 
     }
 }
 
-/// The ports asked for and those that were given.
-fn ports_of(service: &Service) -> impl Iterator<Item = &PortConfig> {
-    service.spec.endpoint.ports.iter().chain(service.allocated_ports())
-}
-
-fn is_same_port(a: &PortConfig, b: &PortConfig) -> bool {
-    a.published_port == b.published_port && a.protocol == b.protocol
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::StoreTransaction;
     use crate::model::{
-        EndpointSpec, ListenedPort, Network, NetworkReport, NetworkSpec, Node, NodeDescription, ServiceSpec,
+        EndpointSpec, ListenedPort, Network, NetworkReport, NetworkSpec, Node, NodeDescription, PublishMode, Service,
+        ServiceSpec,
     };
     use crate::store::create;
 

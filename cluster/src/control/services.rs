@@ -21,8 +21,8 @@ use crate::error::Error;
 use crate::logs::Said;
 use crate::model::calendar::Calendar;
 use crate::model::{
-    LogOptions, Mode, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service, ServiceSpec,
-    Task, UpdateState, UpdateStatus,
+    AutoscaleStatus, LogOptions, Mode, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service,
+    ServiceSpec, Task, UpdateState, UpdateStatus, replaces,
 };
 use crate::parts;
 use crate::store::{LEVEL, View, create, update};
@@ -34,6 +34,7 @@ impl ControlService {
     ) -> Result<CreateServiceResponse, Error> {
         let asked = request.into_inner().spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
         let asked = spec::read_service(asked)?;
+        self.outwait_listeners(&asked.endpoint.ports, None).await;
         let id = self.surroundings.chance.id();
         let made = self.write_endpoint(|view| {
             let mut wanted = asked.clone();
@@ -52,7 +53,7 @@ impl ControlService {
                 spec_version: view.version() + 1,
                 ..Service::default()
             };
-            begin_job(&mut service, None, now_ns);
+            begin_job(&mut service, None, false, now_ns);
             let made = create(reachable(view, service)?);
             Ok((login.into_iter().chain([made]).collect(), id.clone()))
         });
@@ -85,6 +86,12 @@ impl ControlService {
         request: Request<UpdateServiceRequest>,
     ) -> Result<UpdateServiceResponse, Error> {
         let request = request.into_inner();
+        let wanted = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"));
+        let wanted = wanted.and_then(spec::read_service);
+        let stored = refs::service(&self.store.view(), &request.r#ref);
+        if let (Ok(wanted), Ok(stored)) = (&wanted, stored) {
+            self.outwait_listeners(&wanted.endpoint.ports, Some(&stored.id)).await;
+        }
         let id = self
             .write_endpoint(|view| {
                 let stored = refs::service(view, &request.r#ref)?;
@@ -103,9 +110,7 @@ impl ControlService {
                 } else if request.rollback {
                     rolled_back(view, &stored, now_ns, "manually requested rollback")?
                 } else {
-                    let wanted = request.spec.clone();
-                    let wanted = wanted.ok_or_else(|| Error::bad_argument("no specification given"))?;
-                    let mut wanted = spec::read_service(wanted)?;
+                    let mut wanted = wanted.clone()?;
                     login = logins::settle(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
                     updated(view, &stored, wanted)?
                 };
@@ -113,7 +118,9 @@ impl ControlService {
                     && stored.spec.endpoint == updated.spec.endpoint
                     && stored.spec.task.networks == updated.spec.task.networks;
                 let mut updated = if is_reached_as_before { updated } else { reachable(view, updated)? };
-                begin_job(&mut updated, Some(&stored), now_ns);
+                // What was forced once is not forced again by going back to it.
+                let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
+                begin_job(&mut updated, Some(&stored), is_forced, now_ns);
                 let id = updated.id.clone();
                 let unused: Vec<_> = logins::unused(view, &updated).collect();
                 Ok((login.into_iter().chain(unused).chain([update(updated)]).collect(), id))
@@ -244,7 +251,7 @@ fn check_free(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
 }
 
 /// A job begins when it is made and at every change of it; one with a schedule when it is due, or forced to.
-fn begin_job(service: &mut Service, previous: Option<&Service>, now_ns: i64) {
+fn begin_job(service: &mut Service, previous: Option<&Service>, is_forced: bool, now_ns: i64) {
     if !service.spec.mode.is_job() {
         return;
     }
@@ -257,7 +264,7 @@ fn begin_job(service: &mut Service, previous: Option<&Service>, now_ns: i64) {
         let next = Calendar::new(&schedule).ok().and_then(|calendar| calendar.after(now_ns));
         service.job_status.get_or_insert_default().next_execution_ns = next.unwrap_or(i64::MAX);
     }
-    if previous.is_some_and(|previous| previous.spec.task.force_update < service.spec.task.force_update) {
+    if is_forced {
         service.start_job(now_ns);
     }
 }
@@ -286,7 +293,7 @@ fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec) -> Result<Ser
 pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec) -> Service {
     let previous = stored.spec.clone();
     let mut service = stored.clone();
-    let redeploys = previous.task != wanted.task || previous.endpoint != wanted.endpoint;
+    let redeploys = replaces(&previous, &wanted);
     let another_canary = stored.canary().is_some() && canary(&previous) != canary(&wanted);
     let paused = stored.phase() == Phase::Paused && (stored.canary().is_none() || another_canary);
     let is_under_way = stored.phase() != Phase::Idle;
@@ -294,6 +301,8 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec) ->
     let goes_back = matches!(stored.update_state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused);
     // A canary that nobody has promoted is no way back. Where one is being taken back, it is the previous specification.
     let is_unproved = is_under_way && canary(&previous) > 0 && !is_promoted && !goes_back;
+    // Nor is an update that has failed.
+    let is_unproved = is_unproved || stored.update_state() == UpdateState::Paused;
     match &stored.previous_spec {
         // Back from an update leads what it has not finished, and not what else is changed meanwhile.
         Some(before) if is_unproved || is_under_way && !redeploys => {
@@ -308,8 +317,12 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec) ->
         _ => {}
     }
     // A number that the user names holds until the next measurement.
-    if service.spec.mode != wanted.mode || service.spec.autoscale != wanted.autoscale {
+    if service.spec.mode != wanted.mode || wanted.autoscale.is_none() {
         service.autoscale = None;
+    } else if service.spec.autoscale != wanted.autoscale {
+        // The load is what it was.
+        let same = |status: AutoscaleStatus| AutoscaleStatus { replicas: stored.scaled(status.replicas), ..status };
+        service.autoscale = stored.autoscale.map(same);
     }
     service.spec = wanted;
     service.spec_version = view.version() + 1;
@@ -447,7 +460,8 @@ mod tests {
             assert_eq!(same.update_status.is_some(), kept, "{state:?}");
             assert_eq!(same.previous_spec, Some(spec("old")));
             let other = updated(&View::default(), &stored, spec("newer")).unwrap();
-            assert_eq!((other.update_status, other.previous_spec), (None, Some(spec("new"))));
+            let back = if state == UpdateState::Paused { "old" } else { "new" };
+            assert_eq!((other.update_status, other.previous_spec), (None, Some(spec(back))));
         }
     }
 
@@ -462,5 +476,16 @@ mod tests {
             ..Service::default()
         };
         assert_eq!(respecified(&View::default(), &stored, careful("mended")).previous_spec, Some(careful("good")));
+    }
+
+    #[test]
+    fn other_limits_for_following_the_load_take_no_task_away() {
+        let up_to = |max_replicas| ServiceSpec {
+            autoscale: Some(crate::model::Autoscale { min_replicas: 1, max_replicas, ..Default::default() }),
+            ..spec("web")
+        };
+        let autoscale = Some(AutoscaleStatus { replicas: 3, ..AutoscaleStatus::default() });
+        let stored = Service { spec: up_to(3), autoscale, ..Service::default() };
+        assert_eq!([4, 2].map(|most| respecified(&View::default(), &stored, up_to(most)).scaled(1)), [3, 2]);
     }
 }

@@ -455,6 +455,19 @@ async fn a_password_is_for_its_own_registry() {
 }
 
 #[tokio::test]
+async fn a_password_that_was_refused_replaces_nobodys() {
+    use base64::Engine;
+    let (control, store) = control().await;
+    let app = App { control: &control, store: &store };
+    app.create("one.example/app", "me").await;
+    let shared = app.login();
+    let stale =
+        base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"me","password":"old","refused":true}"#);
+    app.update(|container| container.registry_auth.clone_from(&stale)).await;
+    assert!(app.login() != shared && store.view().blobs()[shared.as_str()].version == 1);
+}
+
+#[tokio::test]
 async fn credentials_stay_while_a_task_may_pull_with_them() {
     let (control, store) = control().await;
     let app = App { control: &control, store: &store };

@@ -12,7 +12,7 @@ use crate::api::tunnel_part::Part;
 use crate::api::tunnel_target::End;
 use crate::error::Error;
 use crate::logs::Parts;
-use crate::model::{Service, Task, TaskId, TaskState};
+use crate::model::{NodeState, Service, Task, TaskId, TaskState};
 use crate::store::View;
 
 impl ControlService {
@@ -57,7 +57,9 @@ fn running(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
     };
     let is_lost = |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.is_down());
     let runs = |task: &&Arc<Task>| task.state() == TaskState::Running;
-    let order = |task: &Task| (is_lost(task), task.desired_state > TaskState::Running, task.slot);
+    let is_doubted =
+        |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.status.state != NodeState::Ready);
+    let order = |task: &Task| (is_lost(task), is_doubted(task), task.desired_state > TaskState::Running, task.slot);
     let first = |a: &&Arc<Task>, b: &&Arc<Task>| order(a).cmp(&order(b)).then_with(|| a.age().cmp(&b.age()));
     let Some(task) = candidates.iter().filter(runs).min_by(first) else {
         return Err(Error::conflict(format!("no task of {reference} is running: see `skep service ps`")));

@@ -125,7 +125,8 @@ fn unchanged(blob: &Blob) -> Decision {
 /// Gives the version that was in force already to services that have been rolled back to another one.
 fn again_in_force(view: &View, blob: Blob) -> Decision {
     let nothing = unchanged(&blob);
-    Some(put_in_force(view, blob, false)).filter(|(_, answer)| !answer.service_ids.is_empty()).unwrap_or(nothing)
+    // One of them is the blob's own.
+    Some(put_in_force(view, blob, false)).filter(|(actions, _)| actions.len() > 1).unwrap_or(nothing)
 }
 
 /// Gives the version that is in force now to every service that has another one: an update as any other, which can be
@@ -148,7 +149,8 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool) -> Decision {
         }
         let service = respecified(view, stored, wanted);
         needed.extend(versions(&service, &blob.id));
-        answer.service_ids.push(service.id.to_string());
+        // A job's tasks are not replaced: those that start from now on have it.
+        answer.service_ids.extend((!service.spec.mode.is_job()).then(|| service.id.to_string()));
         actions.push(update(service));
     }
     // Nobody goes back to another password.

@@ -2,7 +2,13 @@
 //! replaces one that is not, and who shows how an update goes on counts those that are.
 
 use super::constraints::Constraint;
-use super::{BlobReference, Endpoint, EndpointSpec, Node, PortConfig, Service, Task, TaskSpec, TaskState, constraints};
+use super::{
+    BlobReference, Endpoint, EndpointSpec, Node, PortConfig, Service, ServiceSpec, Task, TaskSpec, TaskState,
+    constraints,
+};
+
+/// How the reason begins why a task that runs has not taken over what it should.
+pub const NOT_ADJUSTED: &str = "not changed yet: ";
 
 /// Whether an update has to replace the task; `node` is where it is, if that is known. What `renewed` takes over is no
 /// reason.
@@ -11,12 +17,26 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
         && !(endpoint_fits(&service.spec.endpoint, task) && spec_fits(&service.spec.task, task, node))
 }
 
+/// Whether tasks that run as `before` says may have to be replaced for `wanted`, wherever they are.
+pub(crate) fn replaces(before: &ServiceSpec, wanted: &ServiceSpec) -> bool {
+    let mut task = Task { spec: before.task.clone(), ..Task::default() };
+    task.status.state = TaskState::Running;
+    let (had, has) = (&before.endpoint.ports, &wanted.endpoint.ports);
+    let is_of_host = |port: &&PortConfig| !port.is_ingress();
+    let joins_mesh = has.iter().any(PortConfig::is_ingress) && !had.iter().any(PortConfig::is_ingress);
+    !spec_fits(&wanted.task, &task, None)
+        || joins_mesh
+        || had.iter().filter(is_of_host).ne(has.iter().filter(is_of_host))
+}
+
 /// The task with what it takes over from its service without another container: limits, published ports of the routing
-/// mesh, the restart policy, its placement. `None` if it has all of that, or has to be replaced anyway.
+/// mesh, the restart policy, its placement. `None` if it has all of that. One that has to be replaced takes new ports only.
 pub(crate) fn renewed(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
-    let is_old = task.spec_version != service.spec_version && task.state() >= TaskState::Pending;
-    if !is_old || is_dirty(service, task, node) {
+    if task.spec_version == service.spec_version || task.state() < TaskState::Pending {
         return None;
+    }
+    if is_dirty(service, task, node) {
+        return with_new_ports(service, task);
     }
     let mut renewed = task.clone();
     if task.spec != service.spec.task {
@@ -36,6 +56,25 @@ pub(crate) fn renewed(service: &Service, task: &Task, node: Option<&Node>) -> Op
         (renewed.failures, renewed.not_before_ns) = (0, 0);
     }
     (renewed != *task).then_some(renewed)
+}
+
+/// The mesh leads the clients of all of a service's ports to all of its tasks, also to those that an update has not reached. Where
+/// the ports that they have lead within them stays as it is.
+fn with_new_ports(service: &Service, task: &Task) -> Option<Task> {
+    let was_asked_for = |own: &PortConfig| {
+        let is_it = |asked: &PortConfig| (asked.protocol, asked.target_port) == (own.protocol, own.target_port);
+        service.previous_spec.as_ref().is_none_or(|before| before.endpoint.ports.iter().any(is_it))
+    };
+    let mut ports = task.endpoint.ports.clone();
+    for given in service.allocated_ports().iter().filter(|port| port.is_ingress() && is_meshed(task)) {
+        match ports.iter_mut().find(|own| own.is_same_port(given)) {
+            Some(own) if own.is_ingress() && !was_asked_for(own) => own.clone_from(given),
+            Some(_) => {}
+            None => ports.push(given.clone()),
+        }
+    }
+    (ports != task.endpoint.ports)
+        .then(|| Task { endpoint: Endpoint { ports, ..task.endpoint.clone() }, ..task.clone() })
 }
 
 /// The task's specification as it is once it has taken over from `wanted` what it can.
@@ -120,9 +159,7 @@ pub(crate) fn ports_fit(wanted: &[PortConfig], present: &[PortConfig]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{
-        ContainerSpec, NetworkAttachment, NodeDescription, NodeState, PublishMode, ServiceSpec, TaskStatus,
-    };
+    use crate::model::{ContainerSpec, NetworkAttachment, NodeDescription, NodeState, PublishMode, TaskStatus};
 
     fn spec(change: impl Fn(&mut TaskSpec)) -> TaskSpec {
         let container = ContainerSpec { image: "web:1".into(), ..ContainerSpec::default() };

@@ -48,8 +48,8 @@ pub use blob::{BlobReferenceError, blob_references, check_blob_references};
 pub(crate) use cluster::{
     Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, IMAGE_PORT, check_heartbeat,
 };
-pub use freshness::is_dirty;
-pub(crate) use freshness::{ports_fit, renewed};
+pub use freshness::{NOT_ADJUSTED, is_dirty};
+pub(crate) use freshness::{ports_fit, renewed, replaces};
 pub(crate) use ids::{AttachmentId, BlobId, ClusterId, ServiceId};
 pub use ids::{NetworkId, NodeId, TaskId};
 pub(crate) use log::{LogAnswer, LogOrder, TaskLine};

@@ -57,6 +57,11 @@ pub struct PortConfig {
 }
 
 impl PortConfig {
+    /// Whether both are published under one number, at whatever address and in whatever mode.
+    pub(crate) fn is_same_port(&self, other: &Self) -> bool {
+        (self.published_port, self.protocol) == (other.published_port, other.protocol)
+    }
+
     /// Whether it goes through the routing mesh.
     pub fn is_ingress(&self) -> bool {
         self.publish_mode == PublishMode::Ingress
@@ -280,6 +285,18 @@ impl Service {
     /// Ports that it was given; none before.
     pub(crate) fn allocated_ports(&self) -> &[PortConfig] {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.ports)
+    }
+
+    /// The ports asked for and those that were given.
+    pub(crate) fn ports(&self) -> impl Iterator<Item = &PortConfig> {
+        self.spec.endpoint.ports.iter().chain(self.allocated_ports())
+    }
+
+    /// Which of its ports keeps another service from having `port`. Both may have one in host mode: the scheduler keeps them on
+    /// different nodes.
+    pub(crate) fn port_against(&self, port: &PortConfig) -> Option<&PortConfig> {
+        let is_in_the_way = |own: &&PortConfig| own.is_same_port(port) && (own.is_ingress() || port.is_ingress());
+        self.ports().find(is_in_the_way).filter(|_| port.published_port != 0 && !self.pending_delete)
     }
 
     /// Virtual addresses that it was given; none before.

@@ -90,9 +90,10 @@ impl Service {
         self.phase() == Phase::Paused || self.canary().is_some()
     }
 
-    /// The service as it was before its canary, from which the other slots are still filled.
-    pub(crate) fn before_canary(&self) -> Option<Self> {
-        let spec = self.previous_spec.clone().filter(|_| self.canary().is_some())?;
+    /// The service as it was before its canary, or before an update that has failed: from that, other places are still filled.
+    pub(crate) fn before_update(&self) -> Option<Self> {
+        let is_unproved = self.canary().is_some() || self.update_state() == UpdateState::Paused;
+        let spec = self.previous_spec.as_ref().filter(|_| is_unproved)?.clone();
         Some(Self { spec, spec_version: self.previous_spec_version, ..self.clone() })
     }
 }

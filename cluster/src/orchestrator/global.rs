@@ -36,6 +36,13 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
     plan
 }
 
+/// Whether the service's constraints let a task be in this place, as far as that says where it is.
+pub(super) fn admits(context: &Context<'_>, service: &Service, place: &Place) -> bool {
+    let Place::Node(id) = place else { return true };
+    let rules = constraints::accepted(&service.spec.task.placement.constraints);
+    context.view.nodes().get(id).is_some_and(|node| rules.iter().all(|rule| rule.matches(node)))
+}
+
 /// A task is there, or one ended by itself and its policy wants no other.
 pub(super) fn is_filled(slot: &Slot<'_>) -> bool {
     slot.active().next().is_some()

@@ -66,9 +66,18 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
 /// A place of an earlier iteration: it is cleared, or where it may go on beside the present one, brought to its end.
 fn former<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &mut Plan<'a>) {
     let is_scheduled = service.spec.schedule.is_some();
-    let goes_on = service.may_overlap() && !slot.tasks.iter().any(|task| task.has_completed());
-    let is_late =
-        |task: &&Task| is_scheduled && task.state() < TaskState::Assigned && !(goes_on && task.status.err.is_empty());
+    // Runs that are tried again for ever would pile up: the present one is their next try.
+    let is_endless = |task: &Task| {
+        task.failures > 0 && task.desired_state == TaskState::Ready && task.spec.restart_policy().max_attempts == 0
+    };
+    let is_over = slot.tasks.iter().any(|task| task.has_completed()) || slot.active().any(is_endless);
+    let goes_on = service.may_overlap() && !is_over;
+    let is_late = |task: &&Task| {
+        is_scheduled
+            && task.state() < TaskState::Assigned
+            && !(goes_on && task.status.err.is_empty())
+            && !is_endless(task)
+    };
     let (late, others): (Vec<&Task>, Vec<&Task>) = slot.active().partition(is_late);
     plan.stop.extend(late.iter().map(|task| vec![schedule::missed(task, context.now_ns)]));
     match goes_on {

@@ -153,10 +153,13 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
     let occupied = single::occupied(context, service);
     let mut budget = drain::Budget::of(context, service, &plan.kept, plan.create.len());
     // A canary is no larger for a larger service.
-    let before = service.before_canary();
+    let before = service.before_update();
     let taken = if plan.create.is_empty() { BTreeSet::new() } else { jobs::taken(context, service) };
     for place in plan.create {
         let waits = stopping.contains_key(&place) || taken.contains(&place);
+        if before.as_ref().is_some_and(|before| !global::admits(context, before, &place)) {
+            continue;
+        }
         let service = before.as_ref().unwrap_or(service);
         decision.change(task::create(order.hold(task::new(context, service, &place, waits, ids))));
     }

@@ -7,7 +7,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use super::slots::Slot;
+use super::slots::{Slot, may_still_run};
 use super::{Context, restart, update};
 use crate::model::{
     Dependency, DependencyCondition, Mode, Node, Place, Service, Task, TaskState, UpdateState, UpdateStatus,
@@ -103,7 +103,12 @@ fn is_there(context: &Context<'_>, service: &Service, condition: DependencyCondi
             let rules = constraints::accepted(&service.spec.task.placement.constraints);
             let is_meant =
                 |node: &&std::sync::Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-            context.view.nodes().values().filter(is_meant).all(|node| places.contains(&Place::Node(node.id.clone())))
+            let meant = context.view.nodes().values().filter(is_meant).map(|node| Place::Node(node.id.clone()));
+            // A node that is paused goes on with what it has begun.
+            let begun = context.view.tasks_of_service(&service.id).filter(|task| {
+                task.job_iteration == iteration && task.is_wanted() && may_still_run(context.view, task)
+            });
+            filled > 0 && meant.chain(begun.map(|task| task.place())).all(|place| places.contains(&place))
         }
     }
 }

@@ -58,7 +58,8 @@ impl Brain for Reaper {
             decision.change(remove(ObjectKind::Network, network.id.as_str()));
         }
         for attachment in view.attachments().values() {
-            if !view.nodes().contains_key(&attachment.node_id) || !view.networks().contains_key(&attachment.network_id)
+            if view.nodes().get(&attachment.node_id).is_none_or(|node| node.has_left())
+                || !view.networks().contains_key(&attachment.network_id)
             {
                 decision.change(remove(ObjectKind::Attachment, attachment.id.as_str()));
             }
@@ -95,9 +96,8 @@ fn of_one(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
         return decision;
     }
     let limit = view.cluster().map_or(HISTORY_DEFAULT, |cluster| Cluster::history_limit(cluster));
-    let runs = service.spec.schedule.as_ref().and_then(|schedule| schedule.history);
-    let limit = runs.map_or(limit, |runs| i64::try_from(runs).unwrap_or(i64::MAX));
-    let surplus = if limit < 0 { Vec::new() } else { history(view, service, limit, now_ns) };
+    let is_limited = limit >= 0 || service.spec.schedule.as_ref().is_some_and(|schedule| schedule.history.is_some());
+    let surplus = if is_limited { history(view, service, limit, now_ns) } else { Vec::new() };
     for task in surplus {
         if done.insert(task.id.as_str()) {
             decision.change(remove(ObjectKind::Task, task.id.as_str()));
@@ -141,8 +141,9 @@ fn history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Ve
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut slots = of_service(view, service);
     let mut surplus = Vec::new();
-    if service.spec.schedule.is_some() {
-        surplus = former_runs(view, service, limit);
+    if let Some(schedule) = &service.spec.schedule {
+        let runs = schedule.history.map_or(limit, |runs| usize::try_from(runs).unwrap_or(usize::MAX));
+        surplus = former_runs(view, service, runs);
         slots = slots.into_iter().flat_map(Slot::by_iteration).collect();
     }
     // An update judges by the tasks that it replaced.

@@ -2,9 +2,10 @@
 //! Who should be where is the scheduler's business.
 
 use super::task::{create, new};
+use super::update::deadline_ns;
 use super::{Context, shut_down};
 use crate::api::StoreAction;
-use crate::brain::IdSource;
+use crate::brain::{Decision, IdSource};
 use crate::model::{NodeId, Phase, Place, Service, Task, TaskState};
 use crate::store::update;
 
@@ -16,6 +17,7 @@ pub(super) fn step(
     newest: &Task,
     older: &[&Task],
     ids: IdSource<'_>,
+    decision: &mut Decision,
 ) -> Option<Vec<StoreAction>> {
     let is_coming = newest.node_id.is_empty() && !newest.preferred_node.is_empty();
     if older.is_empty() && is_coming {
@@ -30,7 +32,11 @@ pub(super) fn step(
     }
     // The scheduler has a reason against that node, or there is no address left.
     let is_refused = is_coming && newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
-    is_refused.then(|| given_up(context, newest, older))
+    let deadline = service.spec.update.and_then(|config| deadline_ns(newest, &config));
+    let deadline = deadline.filter(|_| older.iter().any(|task| task.is_leaving()));
+    let is_late = deadline.is_some_and(|at| at <= context.now_ns);
+    deadline.into_iter().filter(|_| !is_late).for_each(|at| decision.wake(at));
+    (is_refused || is_late).then(|| given_up(context, newest, older))
 }
 
 /// Ends the newest of a slot's tasks, and keeps the older ones where they are.

@@ -12,7 +12,9 @@ use super::task::{create, new};
 use super::{Context, relocate, shut_down};
 use crate::api::StoreAction;
 use crate::brain::{Decision, IdSource};
-use crate::model::{NodeAvailability, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, is_dirty};
+use crate::model::{
+    NodeAvailability, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, is_dirty, renewed,
+};
 use crate::store::update;
 
 /// Restarts of the slot that count against the policy's limit at the time when `task` ended.
@@ -83,7 +85,7 @@ pub(super) fn step(
     if given.replace {
         return replaced(context, service, slot, given.order, ids);
     }
-    let Some((newest, older)) = active.split_last() else { return Vec::new() };
+    let Some((newest, older)) = active.split_last() else { return revived(context, service, slot, ids) };
     let lost = |task: &Task| task.state() > TaskState::Running || drain::must_stop(context, task);
     let stop = |tasks: &[&Task]| tasks.iter().map(|t| shut_down(t, context.now_ns)).collect::<Vec<_>>();
     // What was up returns without the services before it, also as the task that was to follow it.
@@ -126,7 +128,7 @@ pub(super) fn step(
     if has_no_place && older.iter().any(|t| drain::is_leaving(context, t)) && budget.stop_one() {
         return stop(older);
     }
-    if let Some(unit) = relocate::step(context, service, &slot.place, newest, older, ids) {
+    if let Some(unit) = relocate::step(context, service, &slot.place, newest, older, ids, decision) {
         return unit;
     }
     if newest.state() == TaskState::Ready && newest.spec.single && !older.is_empty() && given.order.reason().is_none() {
@@ -137,6 +139,18 @@ pub(super) fn step(
         return release(context, newest, given, decision).into_iter().collect();
     }
     Vec::new()
+}
+
+/// The last task of a slot that has ended for good takes over what is new, too. Another one follows if the restart policy wants that
+/// now, or if it may have failed for want of what it has now.
+fn revived(context: &Context<'_>, service: &Service, slot: &Slot<'_>, ids: IdSource<'_>) -> Vec<StoreAction> {
+    let Some(last) = slot.head().filter(|_| !service.spec.mode.is_job()) else { return Vec::new() };
+    let node = context.view.nodes().get(&last.node_id).map(AsRef::as_ref);
+    let Some(now) = renewed(service, last, node).filter(|_| !is_dirty(service, last, node)) else { return Vec::new() };
+    let has_failed = matches!(last.state(), TaskState::Failed | TaskState::Rejected);
+    let is_due = wants_restart(&now) && !wants_restart(last) || has_failed && now.spec.resources != last.spec.resources;
+    let next = is_due.then(|| create(replacement(context, service, slot, &now, ids)));
+    std::iter::once(update(now)).chain(next).collect()
 }
 
 /// Whether the update in progress starts a slot's new task while the old one runs. Where both want the same port of their

@@ -4,6 +4,7 @@
 //! **Only the present leader's clock counts, and only since it leads and was not set:** another one's may have been ahead.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use skep_common::duration::{SECOND_NS, nanoseconds};
 
@@ -29,13 +30,24 @@ pub(super) fn occupied(context: &Context<'_>, service: &Service) -> BTreeMap<Pla
     if !service.spec.task.single {
         return places;
     }
-    for task in context.view.tasks_of_service(&service.id) {
-        if let Some(occupant) = occupant(context, task) {
+    for task in context.view.tasks_of_service(&service.id).chain(of_namesakes(context.view, service)) {
+        if let Some(mut occupant) = occupant(context, task) {
+            if task.service_id != service.id {
+                // Its end is no news to this service.
+                occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
+            }
             let last = places.entry(task.place()).or_insert_with(|| occupant.clone());
             *last = occupant.max(last.clone());
         }
     }
     places
+}
+
+/// What is left of removed services of the same name, as far as it was to be the only one, too.
+fn of_namesakes<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
+    let removed = view.services_of_tasks().filter(|id| view.services().get(*id).is_none_or(|it| it.pending_delete));
+    let tasks = removed.flat_map(|id| view.tasks_of_service(id));
+    tasks.filter(|task| task.spec.single && task.service_annotations.name == service.name())
 }
 
 fn occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {

@@ -4,6 +4,7 @@
 //! began, or for a later one (scaling makes another version, too); what became of the attempts says how many slots are busy, settled and failed.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use skep_common::duration::{self, SECOND_NS};
 
@@ -11,9 +12,10 @@ use super::Context;
 use super::slots::Slot;
 use crate::brain::Decision;
 use crate::model::{
-    MONITOR_DEFAULT_NS, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState, UpdateConfig,
-    UpdateFailureAction, UpdateState, UpdateStatus, is_dirty,
+    MONITOR_DEFAULT_NS, NodeAvailability, NodeId, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
+    UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, is_dirty, replaces,
 };
+use crate::store::View;
 
 /// What an update says while it goes on.
 pub(super) const IN_PROGRESS: &str = "update in progress";
@@ -25,13 +27,17 @@ pub(crate) fn plan(
     slots: &[Slot<'_>],
     decision: &mut Decision,
 ) -> (BTreeSet<Place>, Option<Service>) {
-    let dirty = |slot: &Slot<'_>| {
-        slot.head()
-            .is_some_and(|task| is_dirty(service, task, context.view.nodes().get(&task.node_id).map(AsRef::as_ref)))
+    let node = |id: &NodeId| context.view.nodes().get(id).map(AsRef::as_ref);
+    // Its successor could not start: it has its turn when its node takes tasks again.
+    let is_paused = |slot: &&Slot<'_>| match &slot.place {
+        Place::Node(id) => node(id).is_some_and(|node| node.spec.availability == NodeAvailability::Pause),
+        Place::Slot(_) => false,
     };
+    let slots = || slots.iter().filter(|slot| !is_paused(slot));
+    let dirty = |slot: &Slot<'_>| slot.head().is_some_and(|task| is_dirty(service, task, node(&task.node_id)));
     match service.phase() {
         Phase::Paused => (BTreeSet::new(), None),
-        Phase::Idle if slots.iter().any(dirty) => {
+        Phase::Idle if slots().any(dirty) => {
             let status = UpdateStatus {
                 state: UpdateState::Updating,
                 started_at_ns: context.now_ns,
@@ -45,7 +51,7 @@ pub(crate) fn plan(
         Phase::Idle => (BTreeSet::new(), None),
         Phase::Active { config, rollback } => {
             let progress: Vec<Progress<'_>> =
-                slots.iter().map(|slot| Progress::of(context, service, slot, &config, dirty(slot))).collect();
+                slots().map(|slot| Progress::of(context, service, slot, &config, dirty(slot))).collect();
             if let Some(changed) = after_failure(context, service, &progress, &config, rollback) {
                 return (BTreeSet::new(), Some(changed));
             }
@@ -97,12 +103,16 @@ impl<'a> Progress<'a> {
             (None, Some(task)) => (deadline_ns(task, config), None),
         };
         let is_busy = updates && busy_until.is_none_or(|until| until > context.now_ns);
+        // A paused update that is taken up costs no other task while what it has made before keeps failing.
+        let is_forward = service.update_state() == UpdateState::Updating;
+        let head = slot.head().filter(|_| is_forward && !dirty && failure.is_none());
+        let doubted = head.and_then(|head| in_doubt(head, monitor, context.now_ns));
         Progress {
             slot,
             dirty,
             attempted: !attempts.is_empty(),
             failure,
-            busy: is_busy.then_some(busy_until),
+            busy: is_busy.then_some(busy_until).or(doubted),
             settled_at: if updates { settled_at } else { Some(settled_at.unwrap_or(0)) },
         }
     }
@@ -114,6 +124,13 @@ impl<'a> Progress<'a> {
     }
 }
 
+/// Whether it has failed, or follows one that has and has not run for `monitor` yet; until when, if that is known.
+fn in_doubt(task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
+    let until = task.is_up().then(|| task.status.running_at_ns.saturating_add(monitor));
+    let has_failed = task.failures > 0 || failed_early(task, monitor);
+    (task.is_wanted() && has_failed && until.is_none_or(|until| until > now_ns)).then_some(until)
+}
+
 /// It ended by itself, before or within `monitor` after it ran.
 fn failed_early(task: &Task, monitor: i64) -> bool {
     matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
@@ -121,7 +138,7 @@ fn failed_early(task: &Task, monitor: i64) -> bool {
 }
 
 /// When it has failed if it gets no further, in nanoseconds since the epoch.
-fn deadline_ns(task: &Task, config: &UpdateConfig) -> Option<i64> {
+pub(super) fn deadline_ns(task: &Task, config: &UpdateConfig) -> Option<i64> {
     let limited = config.progress_deadline_ns > 0;
     task.stands_still_since_ns().filter(|_| limited).map(|since| since.saturating_add(config.progress_deadline_ns))
 }
@@ -151,13 +168,16 @@ fn after_failure(
         }
         _ => format!("due to failure or early termination of task {}", culprit.id),
     };
+    // A node that was paused has its turn after other changes, and to take those back would not help.
+    let has_way_back = service.previous_spec.as_ref().is_some_and(|previous| replaces(previous, &service.spec));
     match config.failure_action {
         UpdateFailureAction::Continue => return None,
-        UpdateFailureAction::Rollback if !rollback && service.previous_spec.is_some() => {
+        UpdateFailureAction::Rollback if !rollback && has_way_back => {
             service.spec = service.previous_spec.take().unwrap_or_default();
+            let without = give_up_what_is_gone(context.view, &mut service);
             service.previous_spec_version = 0;
             service.spec_version = context.view.version() + 1;
-            let message = format!("update rolled back {because}");
+            let message = format!("update rolled back {because}{without}");
             service.update_status = Some(UpdateStatus {
                 state: UpdateState::RollbackStarted,
                 started_at_ns: context.now_ns,
@@ -177,6 +197,30 @@ fn after_failure(
         }
     }
     Some(service)
+}
+
+/// A service that is taken back does without the ports and virtual addresses that others have got meanwhile: none of its tasks could
+/// start else. Returns what is to be said of that.
+fn give_up_what_is_gone(view: &View, service: &mut Service) -> String {
+    let Service { id, spec, .. } = service;
+    let others = || view.services().values().filter(|other| other.id != *id);
+    let mut said = String::new();
+    spec.endpoint.ports.retain(|port| {
+        let Some(other) = others().find(|other| other.port_against(port).is_some()) else { return true };
+        said += &format!("; service {} has its port {} now", other.name(), port.published_port);
+        false
+    });
+    for network in spec.task.networks.iter_mut().filter(|network| !network.virtual_address.is_empty()) {
+        let is_it = |address: &str| address.split('/').next() == network.virtual_address.split('/').next();
+        let has_it = |other: &&Arc<Service>| {
+            other.virtual_ips().iter().any(|vip| vip.network_id == network.target && is_it(&vip.address))
+        };
+        if let Some(other) = others().find(has_it) {
+            said += &format!("; service {} has its address {} now", other.name(), network.virtual_address);
+            network.virtual_address.clear();
+        }
+    }
+    said
 }
 
 fn advance(
@@ -262,6 +306,9 @@ fn finish(
         (UpdateState::Completed, "update completed")
     };
     let before = service.update_status.clone().unwrap_or_default();
-    let status = UpdateStatus { state, completed_at_ns: context.now_ns, message: message.into(), ..before };
+    // What it has had to do without.
+    let without = before.message.find("; ").filter(|_| rollback).and_then(|at| before.message.get(at..));
+    let message = format!("{message}{}", without.unwrap_or_default());
+    let status = UpdateStatus { state, completed_at_ns: context.now_ns, message, ..before };
     (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
 }

@@ -94,6 +94,12 @@ impl Filter {
         of_node.chain(self.neighbours.iter().filter(differs).map(|n| n.text.as_str()))
     }
 
+    /// Whether the other services that a task has to be beside have left the node, or those have come that it must not be.
+    pub(super) fn is_estranged(&self, info: &NodeInfo) -> bool {
+        let mut of_others = self.neighbours.iter().filter(|n| !n.services.contains(&self.service));
+        of_others.any(|n| info.has_any_of(&n.services) != n.wanted)
+    }
+
     /// The devices that the node does not have.
     pub(super) fn missing<'a>(&'a self, info: &'a NodeInfo) -> impl Iterator<Item = &'a str> {
         self.devices.iter().map(String::as_str).filter(|name| !info.node.has_device(name))

@@ -175,6 +175,11 @@ impl<'a> Queue<'a> {
         self.root.add(&self.path(info), 1, Some(candidate));
     }
 
+    /// Where a new task would go.
+    pub(super) fn best(&self) -> Option<NodeId> {
+        self.root.best().map(|(.., id)| id.clone())
+    }
+
     /// Where one of the node's tasks would be better off, and how badly it stands now.
     pub(super) fn better(&self, info: &NodeInfo) -> Option<(Plight, NodeId)> {
         let path = self.path(info);

@@ -5,6 +5,7 @@
 //! be, and stops it when that one runs. A task is moved once for each request at most.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use skep_common::duration::SECOND_NS;
 
@@ -89,8 +90,12 @@ fn step(
         marked.push(marked_task);
     }
     let is_over = moving.is_empty() && marked.is_empty();
+    let has_stayed = |task: &&Arc<Task>| {
+        task.is_wanted() && task.preferred_node == task.node_id && task.meta.updated_at_ns >= request.requested_at_ns
+    };
+    let stayed = if is_over { view.tasks_of_service(&service.id).filter(has_stayed).count() } else { 0 };
     let begun = Rebalance {
-        moved: request.moved + marked.len() as u64,
+        moved: (request.moved + marked.len() as u64).saturating_sub(stayed as u64),
         // Also where this leader's clock is behind that of the one who was asked.
         completed_at_ns: if is_over { now_ns.max(request.requested_at_ns) } else { request.completed_at_ns },
         ..request
@@ -154,7 +159,8 @@ fn worst<'a>(
         let (plight, to) = queue.better(nodes.get(*from)?)?;
         Some((plight, *from, to))
     });
-    let (_, from, to) = unhappy.max()?;
+    let estranged = staying.keys().find(|from| nodes.get(**from).is_some_and(|info| filter.is_estranged(info)));
+    let (from, to) = estranged.copied().zip(queue.best()).or_else(|| unhappy.max().map(|(_, from, to)| (from, to)))?;
     let tasks = staying.get_mut(from)?;
     let task = tasks.pop()?;
     if tasks.is_empty() {

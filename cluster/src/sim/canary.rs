@@ -65,3 +65,16 @@ fn a_canary_that_fails_stops_the_update_at_once() {
     world.ticks(20);
     check(&world, UpdateState::RollbackCompleted, 4, 0);
 }
+
+#[test]
+fn what_tasks_take_over_as_they_run_makes_no_further_canary() {
+    let mut world = with_canary();
+    for bytes in [100 << 20, 200 << 20] {
+        world.update_service("s", |spec| spec.task.resources.limits.memory_bytes = bytes).unwrap();
+        world.ticks(20);
+        check(&world, UpdateState::Canary, 3, 1);
+    }
+    world.abort_service("s").unwrap();
+    world.ticks(30);
+    check(&world, UpdateState::RollbackCompleted, 4, 0);
+}

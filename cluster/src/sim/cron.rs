@@ -131,3 +131,42 @@ fn a_schedule_that_cannot_be_is_refused() {
     let refused = world.update_service("c", |spec| spec.schedule = None).unwrap_err();
     assert!(refused.message().starts_with("service mode change is not allowed: remove service"), "{refused}");
 }
+
+#[test]
+fn a_short_history_of_runs_keeps_the_failures_of_one() {
+    let mut world = World::new(1, 0);
+    world.set_fate("bad", Fate::Fails);
+    let mut spec = every_minute("bad", Overlap::Forbid);
+    spec.schedule.as_mut().unwrap().history = Some(1);
+    spec.task.restart = Some(RestartPolicy { condition: RestartCondition::OnFailure, ..RestartPolicy::default() });
+    until_second(&mut world, 55);
+    world.add_service("c", spec).unwrap();
+    world.ticks(40);
+    assert!(states(&world).iter().filter(|state| **state == TaskState::Failed).count() > 1, "{:?}", states(&world));
+}
+
+#[test]
+fn going_back_to_what_was_forced_starts_no_run() {
+    let mut world = World::new(1, 0);
+    world.set_fate("done", Fate::Completes);
+    until_second(&mut world, 5);
+    world.add_service("c", every_minute("done", Overlap::Allow)).unwrap();
+    world.update_service("c", |spec| spec.task.force_update += 1).unwrap();
+    world.roll_back_service("c").unwrap();
+    world.roll_back_service("c").unwrap();
+    assert_eq!(iteration(&world), Some(0));
+}
+
+#[test]
+fn runs_that_keep_failing_do_not_pile_up() {
+    let mut world = World::new(1, 0);
+    world.set_fate("bad", Fate::Fails);
+    let mut spec = every_minute("bad", Overlap::Allow);
+    spec.task.restart = Some(RestartPolicy { condition: RestartCondition::OnFailure, ..RestartPolicy::default() });
+    until_second(&mut world, 30);
+    world.add_service("c", spec).unwrap();
+    world.ticks(5 * 60);
+    let wanted: Vec<_> = world.view.tasks_of_service("c").filter(|task| task.is_wanted()).collect();
+    assert!(wanted.iter().all(|task| task.job_iteration == iteration(&world)), "{wanted:#?}");
+    assert!(!states(&world).contains(&TaskState::Missed));
+}

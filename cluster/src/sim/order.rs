@@ -115,3 +115,19 @@ fn what_was_up_returns_as_the_task_that_was_to_follow_it() {
         assert_eq!(world.images("web"), [("v2".to_owned(), 1)].into(), "{is_node_lost}");
     }
 }
+
+#[test]
+fn a_global_job_is_not_done_because_its_node_is_paused_or_there_is_none() {
+    let mut world = World::new(2, 0);
+    for (name, node) in [("paused", "node0"), ("nowhere", "node9")] {
+        let mut job = ServiceSpec { mode: Mode::GlobalJob, ..replicated(0, "work") };
+        job.task.placement.constraints.push(format!("node.id=={node}"));
+        world.add_service(name, job).unwrap();
+        let waiting = after(replicated(1, "x"), name, DependencyCondition::Completed);
+        world.add_service(&format!("after-{name}"), waiting).unwrap();
+    }
+    world.ticks(8);
+    world.set_availability("node0", crate::model::NodeAvailability::Pause).unwrap();
+    world.ticks(8);
+    assert_eq!((world.up("after-paused").len(), world.up("after-nowhere").len()), (0, 0));
+}

@@ -151,7 +151,7 @@ fn tasks_spread_over_the_values_of_a_label() {
 }
 
 #[test]
-fn a_node_where_tasks_keep_failing_is_avoided() {
+fn a_node_onlytasks_keep_failing_is_avoided() {
     let mut world = World::new(2, 0);
     world.add_service("s", replicated(2, "x")).unwrap();
     world.ticks(5);
@@ -363,7 +363,21 @@ fn tasks_move_to_a_branch_that_has_fewer() {
 }
 
 #[test]
-fn a_move_that_fails_leaves_the_task_where_it_is() {
+fn a_task_moves_after_the_service_beside_which_it_has_to_be() {
+    let mut world = World::new(2, 0);
+    let only = |rule: &str| Placement { constraints: vec![rule.to_owned()], ..Placement::default() };
+    world.add_service("db", placed(replicated(1, "x"), only("node.id==node0"))).unwrap();
+    world.add_service("s", placed(replicated(1, "x"), only("service==db"))).unwrap();
+    world.ticks(8);
+    world.update_service("db", |spec| spec.task.placement = only("node.id==node1")).unwrap();
+    world.ticks(20);
+    world.rebalance("s", 1).unwrap();
+    world.ticks(10);
+    assert_eq!(world.up("s")[0].node_id, "node1");
+}
+
+#[test]
+fn a_move_that_fails_leaves_the_task_onlyit_is() {
     let mut world = World::new(1, 0);
     world.add_service("s", reserving(replicated(2, "x"), 1 << 30)).unwrap();
     world.ticks(5);
@@ -380,6 +394,22 @@ fn a_move_that_fails_leaves_the_task_where_it_is() {
     assert_eq!((moved(&world, &before), on(&world, "s")["node0"]), (0, 2));
     let said = world.view.services()["s"].rebalance.unwrap();
     assert!(said.completed_at_ns > said.requested_at_ns, "nobody waits for ever");
+    assert_eq!(said.moved, 0);
+}
+
+#[test]
+fn a_move_that_gets_no_further_ends_at_the_progress_deadline() {
+    let mut world = World::new(1, 0);
+    let update = Some(crate::model::UpdateConfig { progress_deadline_ns: 10 * SECOND, ..Default::default() });
+    world.add_service("s", ServiceSpec { update, ..replicated(2, "x") }).unwrap();
+    world.ticks(5);
+    world.set_fate("x", Fate::NeverReady);
+    world.add_node("node1");
+    world.rebalance("s", 1).unwrap();
+    world.ticks(60);
+    let said = world.view.services()["s"].rebalance.unwrap();
+    assert!(said.completed_at_ns > said.requested_at_ns && said.moved == 0, "{said:?}");
+    assert_eq!(world.up("s").len(), 2);
 }
 
 #[test]

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::model::{
-    NodeAvailability, PublishMode, ServiceSpec, TaskState, UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
+    Mode, NodeAvailability, PublishMode, RestartCondition, RestartPolicy, ServiceSpec, TaskState, UpdateConfig,
+    UpdateFailureAction, UpdateOrder, UpdateState,
 };
 
 fn with_update(mut spec: ServiceSpec, config: UpdateConfig) -> ServiceSpec {
@@ -149,6 +150,27 @@ fn a_failing_update_rolls_back_and_says_so() {
 }
 
 #[test]
+fn a_rollback_does_without_the_port_that_another_service_has_got_meanwhile() {
+    let mut world = World::new(3, 0);
+    world.set_fate("bad", Fate::Fails);
+    let config = UpdateConfig { failure_action: UpdateFailureAction::Rollback, ..one_by_one() };
+    world.add_service("s", with_update(published(replicated(2, "v1"), 8080), config)).unwrap();
+    world.ticks(6);
+    let moved = |spec: &mut ServiceSpec| {
+        image("bad")(spec);
+        spec.endpoint.ports[0].published_port = 9090;
+    };
+    world.update_service("s", moved).unwrap();
+    world.add_service("other", published(replicated(1, "v1"), 8080)).unwrap();
+    world.ticks(80);
+    assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 2)]));
+    assert_eq!(update_state(&world), UpdateState::RollbackCompleted);
+    let said = world.view.services()["s"].update_status.clone().unwrap().message;
+    assert_eq!(said, "rollback completed; service other has its port 8080 now");
+    assert_eq!(["s", "other"].map(|name| world.view.services()[name].allocated_ports().len()), [0, 1]);
+}
+
+#[test]
 fn with_continue_a_failing_update_reaches_every_slot() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
@@ -266,4 +288,95 @@ fn scaling_while_tasks_are_replaced_does_not_hurry_the_update() {
         world.ticks(2);
     }
     assert!(world.images("s")["v1"] >= 3, "{:?}", world.images("s"));
+}
+
+#[test]
+fn tasks_that_an_update_has_not_reached_answer_at_its_new_port() {
+    let mut world = World::new(3, 0);
+    let config = UpdateConfig { canary: 1, ..one_by_one() };
+    world.add_service("s", with_update(published(replicated(3, "v1"), 8080), config)).unwrap();
+    world.ticks(6);
+    let moved = |spec: &mut ServiceSpec| {
+        image("v2")(spec);
+        spec.endpoint.ports[0].published_port = 9090;
+    };
+    let all_have = |world: &World, port: u32| {
+        world.up("s").iter().all(|task| task.endpoint.ports.iter().any(|own| own.published_port == port))
+    };
+    world.update_service("s", moved).unwrap();
+    world.ticks(20);
+    assert!(world.images("s").get("v1") == Some(&2) && all_have(&world, 9090));
+    world.abort_service("s").unwrap();
+    world.ticks(20);
+    assert!(world.up("s").iter().all(|task| task.endpoint.ports.len() == 1) && all_have(&world, 8080));
+}
+
+#[test]
+fn a_paused_node_keeps_its_task_of_a_global_service_until_it_takes_tasks_again() {
+    let mut world = World::new(3, 0);
+    world.add_service("s", ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") }).unwrap();
+    world.ticks(6);
+    world.set_availability("node0", NodeAvailability::Pause).unwrap();
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(40);
+    assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 1), ("v2".into(), 2)]));
+    assert_eq!(update_state(&world), UpdateState::Completed);
+    world.set_availability("node0", NodeAvailability::Active).unwrap();
+    world.ticks(20);
+    assert_eq!(world.images("s"), BTreeMap::from([("v2".into(), 3)]));
+}
+
+#[test]
+fn an_update_that_has_failed_spreads_neither_by_draining_nor_by_being_taken_up() {
+    let mut world = World::new(3, 0);
+    world.set_fate("bad", Fate::FailsToStart);
+    world.add_service("s", ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") }).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("bad")).unwrap();
+    world.ticks(30);
+    let node = world.up("s")[0].node_id.clone();
+    for availability in [NodeAvailability::Drain, NodeAvailability::Active] {
+        world.set_availability(&node, availability).unwrap();
+        world.ticks(10);
+    }
+    assert_eq!((world.up("s").len(), update_state(&world)), (2, UpdateState::Paused));
+    world.update_service("s", |spec| _ = spec.annotations.labels.insert("a".into(), "b".into())).unwrap();
+    assert_eq!((watch(&mut world, 400), update_state(&world)), (2, UpdateState::Paused));
+}
+
+#[test]
+fn what_has_failed_for_good_gets_another_try_with_other_limits() {
+    let mut world = World::new(1, 0);
+    world.set_fate("v1", Fate::Fails);
+    let mut spec = replicated(1, "v1");
+    spec.task.restart = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+    world.add_service("s", spec).unwrap();
+    world.ticks(20);
+    world.set_fate("v1", Fate::Runs);
+    world.update_service("s", |spec| spec.task.restart.as_mut().unwrap().delay_ns = Some(SECOND)).unwrap();
+    world.ticks(20);
+    assert_eq!(world.up("s").len(), 0, "nothing says that it would do better");
+    world.update_service("s", |spec| spec.task.resources.limits.memory_bytes = 100 << 20).unwrap();
+    world.ticks(20);
+    assert_eq!((world.up("s").len(), update_state(&world)), (1, UpdateState::Unknown));
+}
+
+#[test]
+fn a_node_that_only_a_failed_update_admits_gets_no_task() {
+    let mut world = World::new(3, 0);
+    world.set_fate("bad", Fate::FailsToStart);
+    let mut spec = ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") };
+    spec.task.placement.constraints.push("node.id!=node2".into());
+    world.add_service("s", spec).unwrap();
+    world.set_availability("node2", NodeAvailability::Drain).unwrap();
+    world.ticks(6);
+    let everywhere = |spec: &mut ServiceSpec| {
+        image("bad")(spec);
+        spec.task.placement.constraints.clear();
+    };
+    world.update_service("s", everywhere).unwrap();
+    world.ticks(30);
+    world.set_availability("node2", NodeAvailability::Active).unwrap();
+    world.ticks(10);
+    assert_eq!((update_state(&world), world.view.tasks_of_node("node2").count()), (UpdateState::Paused, 0));
 }
