@@ -86,3 +86,17 @@ fn a_reader_that_is_slow_holds_up_nobody() {
         reader.wait().unwrap();
     }
 }
+
+#[test]
+fn a_long_line_is_one_line() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let script = "head -c 40000 /dev/zero | tr '\\0' x; echo; echo short; exec sleep 1000";
+    node.skep(&["service", "create", "-d", "--name", "long", "busybox", "sh", "-c", script]).ok();
+    let said = wait_until(Duration::from_secs(30), "the last line", || {
+        let said = node.skep(&["service", "logs", "--raw", "long"]).stdout;
+        if said.contains("short") { Ok(said) } else { Err(format!("{} bytes", said.len())) }
+    });
+    assert_eq!(said.lines().map(str::len).collect::<Vec<_>>(), [40_000, 5]);
+}

@@ -294,6 +294,82 @@ fn a_name_comes_before_the_beginning_of_another_networks_id() {
 }
 
 #[test]
+fn on_a_worker_too_a_name_comes_before_the_beginning_of_an_id() {
+    let lab = Lab::new(2).unwrap();
+    let (one, two) = (lab.node(1), lab.node(2));
+    swarm::form(&lab, 1);
+    let bridge = two.skep(&["network", "create", "--subnet", "10.81.0.0/24", "meadow"]).ok();
+    let name = &bridge[..8];
+    let addresses = || two.skep(&["run", "--rm", "--network", name, "busybox", "ip", "address"]).ok();
+    assert!(addresses().contains("10.81.0."));
+    one.skep(&["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.82.0.0/24", name]).ok();
+    assert!(addresses().contains("10.82.0."));
+
+    // What was lent to the containers of a node that has left holds no network.
+    two.skep(&["run", "-d", "--name", "left", "--network", name, "busybox", "sleep", "1000"]).ok();
+    two.skep(&["swarm", "leave"]).ok();
+    wait_until(Duration::from_secs(20), "the overlay to be free", || {
+        let removed = one.skep(&["network", "rm", name]);
+        (removed.code == 0).then_some(()).ok_or(removed.to_string())
+    });
+    two.skep(&["rm", "-f", "left"]).ok();
+}
+
+#[test]
+fn what_the_swarm_has_forgotten_of_a_container_is_lent_again() {
+    let lab = Lab::new(2).unwrap();
+    let (one, two) = (lab.node(1), lab.node(2));
+    swarm::form(&lab, 1);
+    one.skep(&["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.83.0.0/24", "app"]).ok();
+    let run = |node: &Node, name: &str, address: &str| {
+        node.skep(&["run", "-d", "--name", name, "--network", "app", "--ip", address, "busybox", "sleep", "1000"])
+    };
+    run(two, "keeps", "10.83.0.100").ok();
+    run(two, "loses", "10.83.0.101").ok();
+    two.skep(&["swarm", "leave"]).ok();
+    wait_until(Duration::from_secs(30), "an address to be free", || {
+        let said = run(one, "asks", "10.83.0.101");
+        (said.code == 0).then_some(()).ok_or(said.to_string())
+    });
+    one.skep(&["node", "rm", "node2"]).ok();
+    wait_until(Duration::from_secs(30), "the agent to end", || {
+        two.agents().is_empty().then_some(()).ok_or("it runs".to_owned())
+    });
+    swarm::join(one, two, "worker").ok();
+    assert_eq!(wait_names(one, "asks", "keeps", 1), [Ipv4Addr::new(10, 83, 0, 100)]);
+    assert_ne!(wait_names(one, "asks", "loses", 1), [Ipv4Addr::new(10, 83, 0, 101)]);
+    for name in ["keeps", "loses"] {
+        wait_until(Duration::from_secs(30), name, || {
+            let said = one.skep(&["exec", "asks", "ping", "-c", "1", "-W", "1", name]);
+            (said.code == 0).then_some(()).ok_or(said.to_string())
+        });
+    }
+    one.skep(&["rm", "-f", "asks"]).ok();
+    two.skep(&["rm", "-f", "keeps", "loses"]).ok();
+}
+
+#[test]
+fn a_subnets_route_and_a_containers_namespace_are_put_back() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let id = node.skep(&["run", "-d", "-p", "8080:80", "nginx"]).ok();
+    let get = || node.get(node.at(8080), "/").map(drop).map_err(|error| format!("{error:#}"));
+    wait_until(Duration::from_secs(30), "the server", get);
+    let address = node.skep(&["inspect", "--format", "{{.NetworkSettings.Networks.bridge.IPAddress}}", &id]).ok();
+    let subnet = format!("{}.0/16", address.rsplit_once('.').unwrap().0);
+    node.namespace.tool(&["ip", "route", "del", &subnet]).unwrap();
+    node.namespace.tool(&["sh", "-c", "echo 0 >/proc/sys/net/ipv4/conf/skep0/forwarding"]).unwrap();
+    let namespace = node.skep(&["inspect", "--format", "{{.NetworkSettings.SandboxKey}}", &id]).ok();
+    node.namespace.tool(&["umount", "--lazy", &namespace]).unwrap();
+    let said = node.skep(&["network", "doctor", "--repair"]).stdout;
+    assert!(said.contains(&format!("the route to {subnet}")) && said.contains("skep0/forwarding"), "{said}");
+    wait_until(Duration::from_secs(30), "the server again", get);
+    let said = node.skep(&["network", "doctor"]).stdout;
+    assert!(!said.contains("skep0"), "{said}");
+    node.skep(&["rm", "-f", &id]).ok();
+}
+
+#[test]
 fn where_a_subnet_is_full_the_next_one_goes_on() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
@@ -430,23 +506,34 @@ fn a_nodes_own_programs_keep_their_ports() {
     let create = |name: &str, port: &str| {
         one.skep(&[&["service", "create", "-d", "--name", name, "-p", port], &place[..]].concat())
     };
-    wait_until(Duration::from_secs(30), "a port to be refused at which a program listens", || {
-        let said = create("ssh", "22:80");
-        if said.code == 0 {
-            one.skep(&["service", "rm", "ssh"]).ok();
-        }
-        said.stderr.contains("port '22' is in use on node node2").then_some(()).ok_or(said.to_string())
-    });
+    let wait_refused = |port: u16| {
+        wait_until(Duration::from_secs(30), &format!("port {port} to be refused"), || {
+            let said = create("refused", &format!("{port}:80"));
+            if said.code == 0 {
+                one.skep(&["service", "rm", "refused"]).ok();
+            }
+            said.stderr
+                .contains(&format!("port '{port}' is in use on node node2"))
+                .then_some(())
+                .ok_or(said.to_string())
+        });
+    };
+    wait_refused(22);
 
-    // Where a container's port is passed on is no program.
-    one.skep(&["run", "-d", "--name", "box", "-p", "8090:80", "busybox", "sleep", "100000"]).ok();
-    create("beside", "8090:80").ok();
-    one.skep(&["service", "rm", "beside"]).ok();
-    one.skep(&["rm", "-f", "box"]).ok();
+    // A single container's is its own for as long as it is there.
+    two.skep(&["run", "-d", "--name", "box", "-p", "8090:80", "busybox", "sleep", "100000"]).ok();
+    wait_refused(8090);
+    two.skep(&["rm", "-f", "box"]).ok();
+    wait_until(Duration::from_secs(30), "the port to be free", || {
+        let said = create("after", "8090:80");
+        (said.code == 0).then_some(()).ok_or(said.to_string())
+    });
+    one.skep(&["service", "rm", "after"]).ok();
 
     // A program that comes first while nobody holds the port, as at a start of the machine.
     create("web", "8080:80").ok();
     wait_mesh(&lab, 8080, &welcome("latest"));
+    one.skep(&["network", "disconnect", "ingress", &swarm::container_of(one, "web")]).fails_saying(1, &["is a task"]);
     two.kill_agent();
     let program = listen(8080);
     two.start_agent().unwrap();
@@ -667,12 +754,18 @@ fn a_container_comes_back_onto_its_overlay_after_a_reboot() {
     one.skep(&["network", "create", "-d", "overlay", "--attachable", "app"]).ok();
     let run = ["run", "-d", "--name", "back", "--restart", "always", "--network", "app"];
     two.skep(&[&run[..], &["busybox", "sleep", "100000"]].concat()).ok();
+    two.skep(&["rename", "back", "first"]).ok();
+    let beside = ["run", "-d", "--name", "beside", "--restart", "always", "--network", "container:first"];
+    two.skep(&[&beside[..], &["busybox", "sleep", "100000"]].concat()).ok();
+    two.skep(&["rename", "first", "back"]).ok();
     two.reboot().unwrap();
     two.start_agent().unwrap();
-    wait_until(Duration::from_secs(60), "the container to run again", || {
-        let status = two.skep(&["inspect", "--format", "{{.State.Status}}", "back"]).to_string();
-        status.contains("running").then_some(()).ok_or(status)
-    });
+    for name in ["back", "beside"] {
+        wait_until(Duration::from_secs(60), &format!("{name} to run again"), || {
+            let status = two.skep(&["inspect", "--format", "{{.State.Status}}", name]).to_string();
+            status.contains("running").then_some(()).ok_or(status)
+        });
+    }
     // Its node is told of each newcomer.
     wait_until(Duration::from_secs(30), "the container to be reached", || {
         let said = one.skep(&["run", "--rm", "--network", "app", "busybox", "ping", "-c", "1", "back"]);

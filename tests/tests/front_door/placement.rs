@@ -109,7 +109,10 @@ fn tasks_move_when_they_are_asked_to() {
     one.skep(&["node", "update", "--availability", "active", "node2"]).ok();
     assert_eq!(one.skep(&["service", "rebalance", "web"]).ok(), "web: 2 tasks moved");
     assert_eq!(nodes_of(&wait_running(one, "web", 4)).len(), 2);
-    assert_eq!(one.skep(&["service", "rebalance", "web"]).ok(), "web: every task is where a new one would go");
+    assert_eq!(
+        one.skep(&["service", "rebalance", "web"]).ok(),
+        "web: no task moved: each is where a new one would go, or failed there"
+    );
 }
 
 #[test]

@@ -190,3 +190,21 @@ fn a_lost_node_takes_with_it_only_what_it_was_answering() {
     assert!(failures.len() <= CLIENTS, "each was answered by it once at most: {failures:#?}");
     lab.node(3).heal().unwrap();
 }
+
+#[test]
+fn who_waits_for_a_service_goes_on_with_another_leader() {
+    let lab = Lab::new(3).unwrap();
+    let (one, two) = (lab.node(1), lab.node(2));
+    swarm::form(&lab, 3);
+    let create = ["service", "create", "-q", "--name", "late", "--constraint", "node.labels.there==1", "nginx"];
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| two.skep(&create));
+        wait_until(Duration::from_secs(30), "a task that waits", || {
+            let said = two.skep(&["service", "ps", "--no-trunc", "late"]).to_string();
+            said.contains("no suitable node").then_some(()).ok_or(said)
+        });
+        one.kill_agent();
+        two.skep(&["node", "update", "--label-add", "there=1", "node2"]).ok();
+        waiting.join().unwrap().ok();
+    });
+}

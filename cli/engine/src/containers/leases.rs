@@ -10,12 +10,13 @@
 mod janitor;
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skep_cluster::api::{CreateAttachmentRequest, RemoveAttachmentRequest};
+use skep_cluster::api::{CreateAttachmentRequest, CreateAttachmentResponse, RemoveAttachmentRequest};
 use skep_common::names::{random_id, short_id};
-use skep_net::Net;
+use skep_net::{Net, NetworkId};
 use skep_runtime::Runtime;
 use skep_runtime::config::{ContainerConfig, ContainerRecord, EndpointConfig, NetworkMode};
 
@@ -93,11 +94,17 @@ impl Engine {
         hostname: Option<&str>,
         endpoint: &mut EndpointConfig,
     ) -> Result<Option<Lease>> {
-        if runtime.net().networks().get(&endpoint.network).is_ok()
-            && let Meant::Machines(view) = self.meant_network(&endpoint.network).await?
-        {
-            endpoint.network = view.id.to_string();
-            return Ok(None);
+        let local = runtime.net().networks().get(&endpoint.network).ok().map(|network| network.id.to_string());
+        if local.is_some() {
+            match self.meant_network(&endpoint.network).await {
+                Ok(Meant::Machines(view)) => {
+                    endpoint.network = view.id.to_string();
+                    return Ok(None);
+                }
+                // A worker learns what the swarm has by asking for an address.
+                Err(error) if error.kind() != ErrorKind::NotAManager => return Err(error),
+                _ => {}
+            }
         }
         let client = self.agent().await?;
         let marker = Lease { container: id.to_owned(), network: endpoint.network.clone() }.marker(self);
@@ -119,31 +126,31 @@ impl Engine {
                 if !error.kind().is_retryable() && error.kind() != ErrorKind::Internal {
                     std::fs::remove_file(&marker).ok();
                 }
+                if let Some(local) = local.filter(|_| error.kind() == ErrorKind::NotFound) {
+                    endpoint.network = local;
+                    return Ok(None);
+                }
                 return Err(match error.kind() {
                     ErrorKind::NotFound => not_found(&endpoint.network),
                     _ => Error::from(error).because(format!("Could not attach to network {}", endpoint.network)),
                 });
             }
         };
+        let address = lent_address(&answer);
         let network = answer.network.unwrap_or_default();
         let network_name = network.spec.clone().unwrap_or_default().annotations.unwrap_or_default().name;
-        let address = answer.attachment.unwrap_or_default().address;
-        let address = address.split('/').next().unwrap_or_default();
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
         // Not renamed: another command may be lent the same, and have done so.
         std::fs::write(lease.marker(self), "").map_err(Error::file("write", &lease.marker(self)))?;
         if marker != lease.marker(self) {
             std::fs::remove_file(&marker).ok();
         }
-        let Ok(address) = address.parse() else {
-            let words = format!("the swarm lent the address {address:?} on {network_name}");
-            return Err(Error::new(ErrorKind::Internal, words));
-        };
+        let address = address?;
         endpoint.address = Some(address);
         endpoint.network = network.id;
         endpoint.overlay = true;
         endpoint.network_name = Some(network_name.clone());
-        if let Err(error) = arrival(runtime.net(), &endpoint.network).await {
+        if let Err(error) = arrival(runtime.net(), &endpoint.network, address).await {
             self.give_back(&[lease]).await.ok();
             return Err(error.because(format!("network {network_name} did not come to this node")));
         }
@@ -183,20 +190,27 @@ fn aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &EndpointConf
     others.into_iter().map(str::to_owned).collect()
 }
 
+fn lent_address(answer: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
+    let address = answer.attachment.as_ref().map_or("", |attachment| &attachment.address);
+    let bare = address.split('/').next().unwrap_or_default();
+    bare.parse().map_err(|_| Error::new(ErrorKind::Internal, format!("the swarm lent the address {address:?}")))
+}
+
 fn not_found(network: &str) -> Error {
     Error::not_found(format!("network {network} not found"))
 }
 
-/// The network comes to this node because of the lease: waits for the agent to have made it.
-async fn arrival(net: &Net, network: &str) -> Result<()> {
-    let deadline = tokio::time::Instant::now() + ARRIVAL_PATIENCE;
-    loop {
-        match net.inspect_network(network) {
-            Ok(_) => return Ok(()),
-            Err(error) if tokio::time::Instant::now() > deadline => return Err(error.into()),
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+/// The network comes to this node because of the lease: waits for the agent to have made it. That it is here says nothing before
+/// the node knows of the lease: it may be about to go with the last container that was on it.
+async fn arrival(net: &Net, network: &str, address: Ipv4Addr) -> Result<()> {
+    let (id, deadline) = (NetworkId::new(network)?, tokio::time::Instant::now() + ARRIVAL_PATIENCE);
+    while !net.is_lent(&id, address)? {
+        if tokio::time::Instant::now() > deadline {
+            return Ok(net.inspect_network(network).map(drop)?);
         }
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
+    Ok(())
 }
 
 impl Lease {
@@ -221,4 +235,20 @@ pub(crate) fn of_endpoints(record: &ContainerRecord, endpoints: &[EndpointConfig
     }
     let overlays = endpoints.iter().filter(|endpoint| endpoint.overlay);
     overlays.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
+}
+
+/// Whether a container is on an overlay because it is a task of a service that is; `network` is a name, or the beginning of an id.
+pub(crate) fn is_its_services(engine: &Engine, record: &ContainerRecord, network: &str) -> bool {
+    let is_lent = |own: &EndpointConfig| {
+        Lease { container: record.id.clone(), network: own.network.clone() }.marker(engine).exists()
+    };
+    record.resolved.labels.contains_key(crate::executor::TASK_LABEL)
+        && endpoint(record, network).is_some_and(|own| !is_lent(own))
+}
+
+/// How a container is on an overlay, which the marker of a killed command calls as its user has.
+fn endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
+    let is_it =
+        |own: &&EndpointConfig| own.network.starts_with(network) || own.network_name.as_deref() == Some(network);
+    record.config.endpoints.iter().filter(|own| own.overlay).find(is_it)
 }

@@ -1,4 +1,5 @@
-//! Programs of this machine that listen where the swarm publishes a port, or may do so: they keep it, and the managers know.
+//! Programs and single containers of this machine that have a port which the swarm publishes, or may: they keep it, and the managers
+//! know.
 
 use std::collections::BTreeSet;
 
@@ -52,16 +53,46 @@ fn leave_out(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
 
 /// Where programs of this machine listen for others, as far as the managers have to know.
 pub(super) fn told(machine: &Machine) -> Vec<ListenedPort> {
-    let mut told = machine.networks().listened.clone();
-    let own = of_containers(machine);
+    let (own, singles) = (of_containers(machine), of_singles(machine));
+    let mut told = {
+        let mut known = machine.networks();
+        known.of_singles.clone_from(&singles);
+        &known.listened | &(&known.displaced & &own)
+    };
     for (protocol, last) in [(PortProtocol::Tcp, SERVERS_MAX), (PortProtocol::Udp, UDP_SERVERS_MAX)] {
         let lasting = listened_ports(protocol).into_iter().take_while(|port| *port <= last);
         let foreign = lasting.filter(|port| !own.contains(&(protocol, *port)) && !machine.ports().has(*port, protocol));
         let room = TOLD_MAX.saturating_sub(told.len());
         told.extend(foreign.take(room).map(|port| (protocol, port)));
     }
+    let room = TOLD_MAX.saturating_sub(told.len());
+    told.extend(singles.into_iter().take(room));
     let port = |(protocol, port): Port| ListenedPort { protocol: api_protocol(protocol).into(), port: u32::from(port) };
     told.into_iter().map(port).collect()
+}
+
+/// Whether single containers have other ports than the managers were told.
+pub(super) fn has_news(machine: &Machine) -> bool {
+    let singles = of_singles(machine);
+    machine.networks().of_singles != singles
+}
+
+/// Ports at which others reach containers that are no tasks, but for those that are given out by chance. Of the tasks' ports the
+/// managers know more than this machine.
+fn of_singles(machine: &Machine) -> BTreeSet<Port> {
+    let mut sandboxes = machine.runtime.net().sandboxes().unwrap_or_default();
+    sandboxes.retain(|sandbox| !sandbox.ports.is_empty());
+    if !sandboxes.is_empty()
+        && let Ok(known) = machine.containers()
+    {
+        let of_tasks: BTreeSet<&str> = known.iter().flat_map(|known| known.values()).map(String::as_str).collect();
+        sandboxes.retain(|sandbox| !of_tasks.contains(sandbox.id.as_str()));
+    }
+    // Its end is told before its network is gone.
+    sandboxes.retain(|it| machine.runtime.record(it.id.as_str()).is_ok_and(|(_, state)| state.status.is_active()));
+    let ports = sandboxes.iter().flat_map(|sandbox| &sandbox.ports);
+    let lasting = ports.filter(|port| !port.host_ip.is_loopback() && port.host_port <= SERVERS_MAX);
+    lasting.map(|port| (port.protocol, port.host_port)).collect()
 }
 
 /// Ports that containers of this machine have: of UDP, who holds one looks as if he listened.

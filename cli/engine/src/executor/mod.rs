@@ -27,6 +27,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Instant;
 
 use async_trait::async_trait;
 use skep_cluster::executor::{
@@ -41,6 +42,7 @@ use skep_common::procfs::{self, processor_count};
 use skep_net::HeldPorts;
 use skep_runtime::kernel::cgroup;
 use skep_runtime::{RemoveOptions, Runtime, UsageSample};
+use tokio::sync::Notify;
 
 pub(crate) use check::check;
 pub(crate) use container::labels;
@@ -88,6 +90,8 @@ struct Machine {
     endpoints: Mutex<network::Endpoints>,
     /// The ports of the routing mesh.
     ports: Mutex<HeldPorts>,
+    /// Single containers have come or gone, and their ports with them.
+    stirred: Arc<Notify>,
     /// Wakes those who wait for containers to change.
     watcher: watch::Watcher,
     /// For who makes or starts a container.
@@ -133,6 +137,12 @@ struct Networks {
     taken: BTreeSet<u32>,
     /// Published ports that are left to programs of this machine.
     listened: BTreeSet<listeners::Port>,
+    /// Those that are left to single containers.
+    displaced: BTreeSet<listeners::Port>,
+    /// The ports of single containers, as the managers were told last.
+    of_singles: BTreeSet<listeners::Port>,
+    /// When it was looked last whether all containers have their namespaces.
+    looked: Option<Instant>,
 }
 
 impl Networks {
@@ -176,6 +186,7 @@ impl NodeExecutor {
             networks: Mutex::default(),
             endpoints: Mutex::default(),
             ports: Mutex::default(),
+            stirred: Arc::default(),
             watcher,
             starts: Turns::new(STARTS_EACH * processor_count()),
             looks: Turns::new(LOOKS),
@@ -185,6 +196,11 @@ impl NodeExecutor {
             left: RwLock::default(),
         };
         Ok(Self { machine: Arc::new(machine) })
+    }
+
+    /// To be notified when single containers have come or gone.
+    pub(crate) fn stirred(&self) -> Arc<Notify> {
+        Arc::clone(&self.machine.stirred)
     }
 
     /// What it has pulled, and goes on to.
@@ -242,14 +258,20 @@ impl Machine {
         }
     }
 
-    /// The container of a task, if there is one.
-    fn container_of(&self, task: &Task) -> Result<Option<String>, ExecutorError> {
+    /// The containers of tasks.
+    fn containers(&self) -> Result<MutexGuard<'_, Option<HashMap<TaskId, String>>>, ExecutorError> {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
         if containers.is_none() {
             // By their labels: somebody may have renamed them.
             let found = self.runtime.labelled(TASK_LABEL).map_err(of_runtime)?;
             *containers = Some(found.into_iter().map(|(task, id)| (task.into(), id)).collect());
         }
+        Ok(containers)
+    }
+
+    /// The container of a task, if there is one.
+    fn container_of(&self, task: &Task) -> Result<Option<String>, ExecutorError> {
+        let containers = self.containers()?;
         let Some(id) = containers.as_ref().and_then(|known| known.get(&task.id)) else { return Ok(None) };
         match self.runtime.resolve(id) {
             Ok(id) => Ok(Some(id)),
@@ -366,6 +388,16 @@ impl Executor for NodeExecutor {
         blocking(move || Ok(network::report(&machine))).await.unwrap_or_default()
     }
 
+    async fn network_news(&self) {
+        loop {
+            self.machine.stirred.notified().await;
+            let machine = Arc::clone(&self.machine);
+            if blocking(move || Ok(listeners::has_news(&machine))).await.unwrap_or_default() {
+                return;
+            }
+        }
+    }
+
     async fn usage(&self, tasks: Vec<Arc<Task>>) -> Vec<(Arc<Task>, Usage)> {
         let machine = Arc::clone(&self.machine);
         let used = move |task: Arc<Task>| {
@@ -406,7 +438,7 @@ impl Executor for NodeExecutor {
     async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
         let machine = Arc::clone(&self.machine);
         blocking(move || {
-            let found = machine.runtime.net().examine(repair).map_err(of_net)?;
+            let found = machine.runtime.examine_network(repair).map_err(of_runtime)?;
             serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
         .await

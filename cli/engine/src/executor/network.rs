@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use itertools::Itertools;
@@ -21,6 +22,8 @@ use crate::ports::net_protocol;
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// In a second.
 const NANOSECONDS: i64 = 1_000_000_000;
+/// The namespaces of all containers are looked for no more often: a change is to cost what it changes.
+const LOOKS_APART: Duration = Duration::from_secs(5);
 
 /// Makes the data plane as it is assigned.
 pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Configured, ExecutorError> {
@@ -35,6 +38,10 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
     let (mut intent, mut refused) = intent(network, &mut machine.endpoints())?;
     refused.extend(make_own(machine.runtime.net(), &tables.networks));
     let deaf = listeners::settle(machine, &mut intent);
+    if machine.networks().looked.is_none_or(|at| at.elapsed() > LOOKS_APART) {
+        machine.runtime.restore_namespaces();
+        machine.networks().looked = Some(Instant::now());
+    }
     let report = machine.runtime.net().apply_node(&intent).map_err(of_net)?;
     for (protocol, port) in deaf.iter().filter(|_| report.operations > 0) {
         tracing::warn!(port, %protocol, "a program of this node has a port that leads to a service: it hears nothing");
@@ -66,7 +73,8 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
             |of: &AssignedNetwork| Assigned { name: of.name.clone(), ingress: of.ingress, own: !of.driver.is_empty() };
         let here = here.map(|of| (of.id.clone(), assigned(of))).collect();
         let before = std::mem::take(&mut *known);
-        *known = Networks { here, refused, failed: failed.clone(), error: None, clashing, ..before };
+        let displaced = report.displaced.iter().map(|taken| (taken.protocol, taken.port)).collect();
+        *known = Networks { here, refused, failed: failed.clone(), error: None, clashing, displaced, ..before };
         failed.into_iter().collect()
     };
     // Told when something changed, not every time that somebody else's task does.

@@ -1,7 +1,7 @@
 //! `POST /networks/ID/connect` and `POST /networks/ID/disconnect`.
 
 use skep_runtime::Runtime;
-use skep_runtime::config::ContainerConfig;
+use skep_runtime::config::{ContainerConfig, NetworkMode};
 
 use crate::blocking::aside;
 use crate::containers::leases::{self, Lease};
@@ -95,6 +95,16 @@ impl Engine {
         let runtime = self.runtime()?;
         let (record, _) = runtime.record(&request.container)?;
         let network = if network == "default" { "bridge" } else { network };
+        if network == "none" && record.config.network == NetworkMode::None {
+            return Ok(Vec::new());
+        }
+        if leases::is_its_services(self, &record, network) {
+            return Err(Error::forbidden(format!(
+                "container {} is a task, and would be sent what it cannot get: take network {network} from its service (service \
+                 update --network-rm)",
+                record.name
+            )));
+        }
         match runtime.disconnect_network(&record.id, network) {
             Ok(left) => Ok(leases::of_endpoints(&record, &[left])),
             Err(skep_runtime::Error::NotConnected { .. }) if request.force => Ok(Vec::new()),

@@ -162,7 +162,9 @@ impl Edit {
 
     fn task(&self, task: &mut TaskSpec) -> Result<()> {
         let placement = task.placement.get_or_insert_default();
-        list(&mut placement.constraints, &self.constraints);
+        let bare = |rule: &String| rule.replace(' ', "");
+        placement.constraints.retain(|rule| !self.constraints.removed.iter().any(|gone| bare(gone) == bare(rule)));
+        add_missing(&mut placement.constraints, self.constraints.added.iter().cloned());
         let (fewer, fewer_affinities) = request::preferences(&self.preferences.removed);
         let (more, more_affinities) = request::preferences(&self.preferences.added);
         list(&mut placement.spread, &Change { removed: fewer, added: more });
@@ -215,10 +217,8 @@ impl Edit {
         });
         container.ulimits.extend(ulimits);
         let (added, dropped) = (request::capabilities(&self.cap_add), request::capabilities(&self.cap_drop));
-        container.cap_add.retain(|name| !dropped.contains(name));
-        container.cap_drop.retain(|name| !added.contains(name));
-        container.cap_add.extend(added);
-        container.cap_drop.extend(dropped);
+        list(&mut container.cap_add, &Change { removed: dropped.clone(), added: added.clone() });
+        list(&mut container.cap_drop, &Change { removed: added, added: dropped });
         self.privileges(container)?;
         let mounts = self.mounts.added.iter().map(request::mount).collect::<Result<Vec<_>>>()?;
         check::mounts(&mounts)?;
@@ -274,8 +274,17 @@ fn files(
 }
 
 fn list(list: &mut Vec<String>, change: &Change<String, String>) {
-    list.retain(|item| !change.removed.contains(item) && !change.added.contains(item));
-    list.extend(change.added.iter().cloned());
+    list.retain(|item| !change.removed.contains(item));
+    add_missing(list, change.added.iter().cloned());
+}
+
+/// What is there keeps its place: in another order, it would be another container's.
+fn add_missing(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
+    for item in added {
+        if !list.contains(&item) {
+            list.push(item);
+        }
+    }
 }
 
 fn pairs(pairs: &mut BTreeMap<String, String>, change: &Change<String, (String, String)>) {
@@ -293,8 +302,10 @@ fn name(variable: &str) -> &str {
 /// Keeps the last value of each variable, at the place of its first.
 pub fn overridden(variables: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
+    let mut places = BTreeMap::new();
     for variable in variables {
-        match kept.iter_mut().find(|other| name(other) == name(&variable)) {
+        let place = *places.entry(name(&variable).to_owned()).or_insert(kept.len());
+        match kept.get_mut(place) {
             Some(other) => *other = variable,
             None => kept.push(variable),
         }
@@ -310,7 +321,7 @@ fn hosts(lines: &mut Vec<String>, change: &Change<Host, Host>) {
             name != removed.name || !removed.address.is_empty() && address != removed.address
         });
     }
-    lines.extend(change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
+    add_missing(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
 }
 
 fn ports(ports: &mut Vec<PortConfig>, change: &Change<docker::PortConfig, docker::PortConfig>) -> Result<()> {
@@ -327,7 +338,7 @@ fn ports(ports: &mut Vec<PortConfig>, change: &Change<docker::PortConfig, docker
         ports.retain(|port| {
             port.protocol != added.protocol
                 || port.target_port != added.target_port
-                || port.published_port != added.published_port && added.published_port != 0
+                || port.published_port != added.published_port
         });
         ports.push(added);
     }
@@ -394,6 +405,23 @@ mod tests {
         assert_eq!(container.hosts, ["10.0.0.2 db", "10.0.0.3 db"]);
         assert_eq!((container.cap_add.len(), container.cap_drop.len()), (1, 0));
         assert_eq!(container.mounts, [mount("/a/")], "the same place");
+    }
+
+    #[test]
+    fn what_is_added_again_changes_nothing_and_takes_nothing_away() {
+        let edit = Edit {
+            hosts: Change { removed: Vec::new(), added: vec![Host { name: "db".into(), address: "10.0.0.1".into() }] },
+            cap_add: vec!["NET_ADMIN".to_owned()],
+            ports: Change { removed: Vec::new(), added: vec![published(0)] },
+            ..Edit::default()
+        };
+        let endpoint = Some(EndpointSpec { ports: vec![port(8080)], ..EndpointSpec::default() });
+        let mut once = ServiceSpec { endpoint, ..ServiceSpec::default() };
+        edit.apply(&mut once).unwrap();
+        let mut twice = once.clone();
+        edit.apply(&mut twice).unwrap();
+        assert_eq!(once, twice);
+        assert_eq!(once.endpoint.unwrap().ports, [port(8080), port(0)]);
     }
 
     #[test]

@@ -1,10 +1,14 @@
 //! The image of a service: its tag pinned to a digest, its platforms recorded, credentials sent along if asked for.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE;
 use skep_cluster::api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
 use skep_image::{PullOptions, Reference, made_for, pin};
 
+use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::error::{Error, Result, chain_of};
 use crate::swarm::Swarm;
@@ -21,6 +25,9 @@ pub struct Pinning {
     /// Where the caller sends none, a service that is changed gets back those that it had before its last change.
     pub with_previous_auth: bool,
 }
+
+/// So long a registry has to say whether it takes a password.
+const TRIAL_PATIENCE: Duration = Duration::from_secs(5);
 
 /// So many images are named to who has to choose one.
 const CHOICES_MAX: usize = 3;
@@ -58,6 +65,7 @@ impl Swarm {
             Err(error) => {
                 let name = reference.familiar();
                 tracing::info!(image = name, error = chain_of(&error), "not at a registry that answers");
+                note_refusal(container, error.kind());
                 let (shared, warning) = self.find_on_nodes(&reference, error.is_retryable()).await;
                 if let Some((pinned, platforms)) = shared {
                     container.image = pinned.familiar();
@@ -180,6 +188,17 @@ fn named(container: &ContainerSpec) -> Result<Reference> {
     container.image.parse().map_err(|error| Error::bad_argument(chain_of(&error)))
 }
 
+/// Has the managers told where it is the credentials that the registry has refused: other services of the account keep theirs.
+fn note_refusal(container: &mut ContainerSpec, failure: ErrorKind) {
+    let header = URL_SAFE.decode(&container.registry_auth).unwrap_or_default();
+    if failure == ErrorKind::Unauthenticated
+        && let Ok(mut said) = serde_json::from_slice::<serde_json::Map<_, _>>(&header)
+    {
+        said.insert("refused".to_owned(), true.into());
+        container.registry_auth = URL_SAFE.encode(serde_json::Value::Object(said).to_string());
+    }
+}
+
 /// Sends the caller's credentials along.
 async fn log_in(container: &mut ContainerSpec, reference: &Reference, registries: &PullOptions) -> Result<()> {
     let given = registries.credentials.as_ref().or(registries.registry_credentials.as_ref());
@@ -199,7 +218,28 @@ async fn log_in(container: &mut ContainerSpec, reference: &Reference, registries
 pub(super) async fn send_credentials(task: &mut TaskSpec, registries: &PullOptions) -> Result<()> {
     let container = task.container.get_or_insert_default();
     let reference = named(container)?;
-    log_in(container, &reference, registries).await
+    log_in(container, &reference, registries).await?;
+    let tried = tokio::time::timeout(TRIAL_PATIENCE, skep_image::resolve_digest(&reference, registries));
+    if !container.registry_auth.is_empty()
+        && let Ok(Err(error)) = tried.await
+    {
+        note_refusal(container, error.kind());
+    }
+    Ok(())
+}
+
+/// A tag that could not be resolved stays what it has been in `present`: else all tasks would be replaced, by whatever their nodes
+/// have under it. Returns what the user should know in place of `warning`.
+pub(super) fn keep_digest(task: &mut TaskSpec, present: Option<&TaskSpec>, warning: String) -> String {
+    let Some((before, container)) = present.zip(task.container.as_mut()) else { return warning };
+    let pinned = before.container.as_ref().map_or("", |before| &before.image);
+    if pinned.split_once('@').is_none_or(|(name, _)| name != container.image) {
+        return warning;
+    }
+    pinned.clone_into(&mut container.image);
+    let platforms = before.placement.as_ref().map(|placement| placement.platforms.clone());
+    task.placement.get_or_insert_default().platforms = platforms.unwrap_or_default();
+    format!("the image could not be accessed on a registry: the service keeps {pinned}\n")
 }
 
 #[cfg(test)]
@@ -255,5 +295,18 @@ mod tests {
         assert_eq!(warning.matches("web:latest@sha256:").count(), CHOICES_MAX, "{warning}");
         let (shared, warning) = judged("web", &[("a", &["m1"]), ("b", &["m\n2"])]);
         assert!(shared.is_none() && warning.contains(r" on m\n2"), "managers do not agree: {warning}");
+    }
+
+    #[test]
+    fn a_tag_that_cannot_be_resolved_keeps_its_digest() {
+        let of = |image: &str| {
+            let container = ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() };
+            TaskSpec { container: Some(container), ..TaskSpec::default() }
+        };
+        for (asked, kept) in [("web:1", "web:1@sha256:a"), ("web:2", "web:2"), ("web:1@sha256:b", "web:1@sha256:b")] {
+            let mut task = of(asked);
+            keep_digest(&mut task, Some(&of("web:1@sha256:a")), String::new());
+            assert_eq!(task.container.unwrap().image, kept);
+        }
     }
 }

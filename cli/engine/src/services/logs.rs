@@ -13,6 +13,11 @@ use crate::error::Result;
 use crate::swarm::{Swarm, ask_again, unless_missing};
 use crate::time::timestamp;
 
+/// What is shorter and has no end of line is all that its program has said. A log cuts at 16 KiB, but not within a character.
+const PART_BYTES_MIN: usize = (16 << 10) - 4;
+/// A line that is longer comes in parts.
+const LINE_BYTES_MAX: usize = 1 << 20;
+
 /// Which part of the output is asked for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReadServiceLogs {
@@ -73,7 +78,13 @@ impl Swarm {
         };
         let answers = self.client().service_logs(request.clone()).await;
         let answers = answers.map_err(|error| unless_missing(error, || format!("no such task or service: {name}")))?;
-        let reading = Reading { client: self.client().clone(), request, answers: Some(answers), said: VecDeque::new() };
+        let reading = Reading {
+            client: self.client().clone(),
+            request,
+            answers: Some(answers),
+            said: VecDeque::new(),
+            begun: BTreeMap::new(),
+        };
         Ok(stream::unfold(reading, async |mut reading| Some((reading.next().await?, reading))).boxed())
     }
 }
@@ -85,6 +96,8 @@ struct Reading {
     /// `None` after the end.
     answers: Option<Answers<ServiceLogsResponse>>,
     said: VecDeque<ServiceLog>,
+    /// Long lines whose ends are yet to come, by task and stream.
+    begun: BTreeMap<(String, u32), LogMessage>,
 }
 
 impl Reading {
@@ -109,7 +122,7 @@ impl Reading {
                     self.answers = None;
                     return Some(Err(error.into()));
                 }
-                None => return None,
+                None => return Some(Ok(ServiceLog::Line(shape(self.begun.pop_first()?.1)))),
             }
         }
     }
@@ -118,12 +131,30 @@ impl Reading {
         for message in answer.messages {
             let last = self.request.last_ns.entry(message.task_id.clone()).or_insert(message.timestamp_ns);
             *last = message.timestamp_ns.max(*last);
-            self.said.push_back(ServiceLog::Line(shape(message)));
+            self.said.extend(joined(&mut self.begun, message).map(|line| ServiceLog::Line(shape(line))));
         }
         if !answer.notice.is_empty() {
             self.said.push_back(ServiceLog::Notice(answer.notice));
         }
     }
+}
+
+/// The line that a message ends, if it does: a log has long ones in parts.
+fn joined(begun: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) -> Option<LogMessage> {
+    let key = (message.task_id.clone(), message.stream);
+    let goes_on = message.data.len() >= PART_BYTES_MIN && !message.data.ends_with(b"\n");
+    let line = match begun.remove(&key) {
+        Some(mut line) => {
+            line.data.extend(message.data);
+            line
+        }
+        None => message,
+    };
+    if goes_on && line.data.len() < LINE_BYTES_MAX {
+        begun.insert(key, line);
+        return None;
+    }
+    Some(line)
 }
 
 fn shape(message: LogMessage) -> ServiceLogLine {

@@ -25,8 +25,7 @@ use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{
     Balance, CreateServiceRequest, GetServiceRequest, GetServiceResponse, ListNodesRequest, ListServicesRequest,
-    RebalanceServiceRequest, RemoveServiceRequest, Service, ServiceSpec, UpdateServiceRequest, WatchServiceRequest,
-    service_spec,
+    RebalanceServiceRequest, RemoveServiceRequest, Service, ServiceSpec, UpdateServiceRequest, service_spec,
 };
 use skep_image::{PullError, PullOptions};
 use skep_runtime::made_up_name;
@@ -231,12 +230,13 @@ impl Swarm {
         let turned_round = check::turned_round(spec).filter(|_| check::turned_round(&present).is_none());
         let unbalanced = self.unbalanced(&present, spec).await?;
         if pinning.with_previous_auth && !pinning.with_auth {
-            let name = present.annotations.unwrap_or_default().name;
+            let name = present.annotations.clone().unwrap_or_default().name;
             keep_login(spec, previous(service, &name)?);
         }
         let (task, mut warning) = (spec.task.get_or_insert_default(), None);
         if edit.image().is_some() {
-            warning = self.settle_image(task, &registries()?, pinning).await?;
+            let unresolved = self.settle_image(task, &registries()?, pinning).await?;
+            warning = unresolved.map(|warning| image::keep_digest(task, present.task.as_ref(), warning));
         } else if pinning.with_auth {
             image::send_credentials(task, &registries()?).await?;
         }
@@ -332,9 +332,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`] when the service is removed, [`ErrorKind::Unavailable`] when the managers go away.
     pub async fn rebalanced(&self, service: &str) -> Result<u64> {
-        let request =
-            WatchServiceRequest { r#ref: service.to_owned(), changes: true, ..WatchServiceRequest::default() };
-        let mut watched = self.client().watch_service(request).await?;
+        let mut watched = self.watch_changes(service).await?;
         while let Some(message) = watched.next().await {
             let seen = message?;
             let Some(service) = seen.service.filter(|_| !seen.removed) else {

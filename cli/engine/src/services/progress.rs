@@ -12,14 +12,15 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{RestartCondition, WatchServiceRequest, WatchServiceResponse};
 use skep_cluster::model::{
-    MONITOR_DEFAULT_NS, Mode, Node, NodeId, Place, Service, Task, TaskId, TaskState, UpdateState, is_dirty,
+    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, NodeId, Place, Service, Task, TaskId, TaskState, UpdateState,
+    is_dirty,
 };
 use tokio::time::{Instant, Interval, interval};
 
 use super::words::Word;
 use crate::ErrorKind;
 use crate::error::{Error, Result};
-use crate::swarm::Swarm;
+use crate::swarm::{Swarm, ask_again};
 use crate::time::{rfc3339, timestamp};
 
 /// How often the remaining seconds are told anew.
@@ -119,12 +120,9 @@ impl Swarm {
     /// [`ErrorKind::NotFound`]. The stream ends with an error when the update is paused, a job has failed for good, the
     /// service is removed or the managers go away.
     pub async fn follow_service(&self, service: &str) -> Result<Progresses> {
-        let request =
-            WatchServiceRequest { r#ref: service.to_owned(), changes: true, ..WatchServiceRequest::default() };
-        let watched = self.client().watch_service(request).await?;
         let follower = Follower {
             service: service.to_owned(),
-            watched: watched.map(|message| message.map_err(Error::from)).boxed(),
+            watched: self.watch_changes(service).await?,
             newest: Seen::default(),
             is_told: false,
             tick: interval(TICK),
@@ -138,6 +136,37 @@ impl Swarm {
             Some((event, follower))
         })
         .boxed())
+    }
+
+    /// All of a service, and then what changes; all again when another manager leads.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`]; the last item, where nobody leads for long.
+    pub(super) async fn watch_changes(
+        &self,
+        service: &str,
+    ) -> Result<BoxStream<'static, Result<WatchServiceResponse>>> {
+        let request =
+            WatchServiceRequest { r#ref: service.to_owned(), changes: true, ..WatchServiceRequest::default() };
+        let first = self.client().watch_service(request.clone()).await?;
+        let watching = Some((self.client().clone(), request, first));
+        let watched = stream::unfold(watching, async |watching| {
+            let (client, request, mut answers) = watching?;
+            loop {
+                let again = match answers.next().await? {
+                    Ok(message) => return Some((Ok(message), Some((client, request, answers)))),
+                    Err(error) if error.is_retryable() => {
+                        ask_again(error, || client.watch_service(request.clone())).await
+                    }
+                    Err(error) => Err(error),
+                };
+                match again {
+                    Ok(next) => answers = next,
+                    Err(error) => return Some((Err(error.into()), None)),
+                }
+            }
+        });
+        Ok(watched.boxed())
     }
 
     /// Those of these services for which there is something to be waited for, or to be told: the tasks of the others are done, or
@@ -294,6 +323,7 @@ impl Convergence {
         if let Some(since) = self.converged_at
             && now.duration_since(since) >= monitor
         {
+            check_end(service, seen)?;
             events.push_back(Event::Converged(service.id.to_string()));
             events.extend(self.last_word.take().map(Event::RolledBack));
             return Ok(true);
@@ -360,8 +390,36 @@ impl Convergence {
         let tasks = newest.iter().map(|(place, task)| progress(place, task, &seen.nodes)).collect();
         events.push_back(Event::Tasks(Tasks { expected, on_nodes, steps: STEPS, tasks }));
         events.push_back(Event::Overall { running, expected, rolling_back: self.rolling_back });
-        running == expected && !service.phase().is_active()
+        let ended = newest.values().filter(|task| has_ended_for_good(service, task)).count();
+        running + ended == expected && !service.phase().is_active()
     }
+}
+
+/// Whether it has ended by itself, and its restart policy has no other follow it.
+fn has_ended_for_good(service: &Service, task: &Task) -> bool {
+    let is_limited = task.spec.restart.is_some_and(|it| it.condition != RestartCondition::Any || it.max_attempts > 0);
+    // Until it has taken over what is new, it may get another try.
+    let has_ended = matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+        && task.spec == service.spec.task;
+    has_ended && !task.is_wanted() && is_limited
+}
+
+/// Whether all is well with a service of which nothing more is to be expected.
+fn check_end(service: &Service, seen: &Seen) -> Result<()> {
+    for task in newest_by_place(service, seen).into_values() {
+        let (id, reason) = (&task.id, &task.status.err);
+        if let Some(reason) = reason.strip_prefix(NOT_ADJUSTED) {
+            return Err(Error::conflict(format!(
+                "task {id} runs on as it was: {reason}; change that, or roll it back"
+            )));
+        }
+        if task.state() != TaskState::Complete && has_ended_for_good(service, task) {
+            return Err(Error::conflict(format!(
+                "task {id} has failed, and its restart policy wants no other: {reason}"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Shows a job's present iteration; true when it is done.
@@ -431,7 +489,10 @@ fn newest_by_place<'a>(service: &Service, seen: &'a Seen) -> BTreeMap<Place, &'a
     let mut newest: BTreeMap<Place, &Task> = BTreeMap::new();
     for task in seen.tasks.values() {
         let node = seen.nodes.get(&task.node_id);
-        let gone = !task.node_id.is_empty() && !node.is_some_and(Node::may_keep_tasks);
+        // On a node that is drained, it runs until another does.
+        let is_leaving = task.slot > 0 && task.is_wanted() && task.state() == TaskState::Running;
+        let is_there = |node: &Node| node.may_keep_tasks() || is_leaving && !node.is_down();
+        let gone = !task.node_id.is_empty() && !node.is_some_and(is_there);
         if gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) {
             continue;
         }
@@ -537,6 +598,28 @@ mod tests {
         assert_eq!(looks.1.back(), Some(&Event::Verifying(2)));
         assert!(looks.at(&running, start + Duration::from_secs(5)));
         assert_eq!(looks.1.back(), Some(&Event::Converged("s".to_owned())));
+    }
+
+    #[test]
+    fn nobody_waits_for_what_will_not_come() {
+        let end = |state: TaskState, err: &str| {
+            let mut service = service(1);
+            let spec = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+            let condition = RestartCondition::None.into();
+            spec.restart = Some(skep_cluster::api::RestartPolicy { condition, ..Default::default() });
+            let mut task = Task { spec: Some(spec.clone()), ..task(1, state, 7) };
+            task.status.as_mut().unwrap().err = err.to_owned();
+            if state != TaskState::Running {
+                task.desired_state = TaskState::Shutdown.into();
+            }
+            let (seen, mut convergence, start) =
+                (seen(message(service, vec![task])), Convergence::default(), Instant::now());
+            assert!(!convergence.step(&seen, start, &mut VecDeque::new()).unwrap());
+            convergence.step(&seen, start + Duration::from_secs(5), &mut VecDeque::new()).map_err(|it| it.to_string())
+        };
+        assert_eq!(end(TaskState::Complete, ""), Ok(true));
+        assert!(end(TaskState::Failed, "exit 3").unwrap_err().contains("wants no other: exit 3"));
+        assert!(end(TaskState::Running, "not changed yet: too many").unwrap_err().contains("as it was: too many"));
     }
 
     #[test]

@@ -31,7 +31,9 @@ impl Swarm {
         let mut spec = replaced(&present, asked)?;
         check::check(&spec)?;
         keep_login(&mut spec, if pinning.with_previous_auth { previous(&service, name)? } else { &present });
-        let warning = self.settle_image(spec.task.get_or_insert_default(), registries, pinning).await?;
+        let task = spec.task.get_or_insert_default();
+        let unresolved = self.settle_image(task, registries, pinning).await?;
+        let warning = unresolved.map(|warning| super::image::keep_digest(task, present.task.as_ref(), warning));
         let turned_round = check::turned_round(&spec).filter(|_| check::turned_round(&present).is_none());
         let unbalanced = self.unbalanced(&present, &spec).await?;
         let request = UpdateServiceRequest { version, spec: Some(spec), ..of_version(&service) };

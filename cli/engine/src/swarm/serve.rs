@@ -68,7 +68,7 @@ impl Engine {
             Ok((runtime, executor))
         })
         .await?;
-        let pulled = executor.pulled();
+        let (pulled, stirred) = (executor.pulled(), executor.stirred());
         let config = NodeConfig {
             root: self.roots().root.clone(),
             run_root: self.roots().run_root.clone(),
@@ -81,7 +81,7 @@ impl Engine {
         };
         let mut beside = tokio::task::JoinSet::new();
         beside.spawn(start_waiting(runtime.clone()));
-        beside.spawn(janitor(self.clone(), runtime));
+        beside.spawn(janitor(self.clone(), runtime, stirred));
         if let Some(listener) = scraped {
             beside.spawn(metrics::serve(listener, Metrics { vitals: config.vitals.clone(), measures, pulled }));
         }

@@ -18,7 +18,7 @@ pub(crate) fn run(node: &Node, args: &Rebalance) -> Result<i32> {
         }
         tokio::select! {
             moved = swarm.rebalanced(&asked.id) => match moved? {
-                0 => output::line(format!("{name}: every task is where a new one would go"))?,
+                0 => output::line(format!("{name}: no task moved: each is where a new one would go, or failed there"))?,
                 1 => output::line(format!("{name}: 1 task moved"))?,
                 moved => output::line(format!("{name}: {moved} tasks moved"))?,
             },

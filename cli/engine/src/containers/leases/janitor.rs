@@ -3,16 +3,20 @@
 //! It follows from the markers and the containers' records alone. The journal only says where to look sooner.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_cluster::api::UpdateAttachmentRequest;
+use skep_cluster::api::{CreateAttachmentRequest, UpdateAttachmentRequest};
+use skep_net::NetworkId;
 use skep_runtime::Runtime;
-use skep_runtime::config::{ContainerRecord, EndpointConfig};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::{ARRIVAL_PATIENCE, Lease, aliases, directory};
+use super::{ARRIVAL_PATIENCE, Lease, aliases, arrival, directory, endpoint, lent_address};
+use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
@@ -39,13 +43,15 @@ enum Fate {
     Gone,
     /// It is so.
     There(News),
+    /// It has this address, of which its node is told no more: the swarm was restored, or the node has joined anew.
+    Forgotten(UpdateAttachmentRequest, Ipv4Addr),
 }
 
 /// What the swarm has to know, and when the address was lent: of one that is lent anew it knows nothing.
 type News = (UpdateAttachmentRequest, SystemTime);
 
-/// Does so for as long as the agent is there.
-pub(crate) async fn janitor(engine: Engine, runtime: Runtime) {
+/// Does so for as long as the agent is there. `stirred` is notified whenever containers may have come or gone.
+pub(crate) async fn janitor(engine: Engine, runtime: Runtime, stirred: Arc<Notify>) {
     let (mut changes, mut told, mut next) = (changes(&runtime).await, BTreeMap::new(), Instant::now() + SOON);
     loop {
         // Cancel safe: a change is either taken or still in the stream.
@@ -55,17 +61,20 @@ pub(crate) async fn janitor(engine: Engine, runtime: Runtime) {
                 Change::Other(container) => Some(container),
                 // One that is started again at once is never missing on other nodes.
                 Change::Ended => {
+                    stirred.notify_one();
                     next = next.min(Instant::now() + SOON);
                     continue;
                 }
             },
         };
+        stirred.notify_one();
         if only.is_none() {
             next = Instant::now() + PERIOD;
         }
         if let Err(error) = look(&engine, &runtime, only, &mut told).await {
             tracing::debug!(error = chain_of(&error), "the swarm is told of containers later");
-            if error.kind().is_retryable() {
+            // An agent that joins is there before the swarm.
+            if error.kind().is_retryable() || error.kind() == ErrorKind::NotInSwarm {
                 next = next.min(Instant::now() + SOON);
             }
         }
@@ -85,7 +94,7 @@ async fn changes(runtime: &Runtime) -> BoxStream<'static, Change> {
     let events = events.take_while(|event| std::future::ready(event.is_ok())).filter_map(async |event| {
         let event = event.ok().filter(|event| !event.attributes.contains_key(TASK_LABEL))?;
         match event.action.as_str() {
-            "die" => Some(Change::Ended),
+            "die" | "stop" => Some(Change::Ended),
             "start" | "rename" | "destroy" => Some(Change::Other(event.id)),
             _ => None,
         }
@@ -100,13 +109,17 @@ async fn look(
     only: Option<String>,
     told: &mut BTreeMap<Lease, News>,
 ) -> Result<()> {
-    let (markers, runtime, container) = (directory(engine), runtime.clone(), only.clone());
-    let fates = aside(move || Ok(fates(&markers, &runtime, container.as_deref()))).await?;
+    let (markers, records, container) = (directory(engine), runtime.clone(), only.clone());
+    let fates = aside(move || Ok(fates(&markers, &records, container.as_deref()))).await?;
     told.retain(|lease, _| fates.contains_key(lease) || only.as_ref().is_some_and(|only| *only != lease.container));
     let mut outcome = Ok(());
     for (lease, fate) in fates {
         let done = match fate {
             Fate::Gone => engine.give_back(&[lease]).await,
+            Fate::Forgotten(news, address) => {
+                told.remove(&lease);
+                lend_again(engine, runtime, news, address).await
+            }
             Fate::There(news) if told.get(&lease) == Some(&news) => continue,
             Fate::There(news) => {
                 // Without an answer it is not known which of the two they have.
@@ -123,6 +136,34 @@ async fn look(
     outcome
 }
 
+/// Asks for a container's address again. Where somebody else has it by now, the container gets another.
+async fn lend_again(engine: &Engine, runtime: &Runtime, news: UpdateAttachmentRequest, had: Ipv4Addr) -> Result<()> {
+    let (client, container, network) = (engine.agent().await?, news.container_id.clone(), news.network_id.clone());
+    let request = |address: String| CreateAttachmentRequest {
+        network_ref: network.clone(),
+        node_id: String::new(),
+        container_id: container.clone(),
+        container_name: news.container_name.clone(),
+        aliases: news.aliases.clone(),
+        address,
+    };
+    let answer = match client.create_attachment(request(had.to_string())).await {
+        Err(error) if error.kind() == ErrorKind::Conflict => {
+            tracing::warn!(container.id = container, address = %had, "another has its address: it needs a new one");
+            client.create_attachment(request(String::new())).await?
+        }
+        answer => answer?,
+    };
+    client.update_attachment(news).await?;
+    let address = lent_address(&answer)?;
+    if address != had {
+        arrival(runtime.net(), &network, address).await?;
+        let runtime = runtime.clone();
+        aside(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
+    }
+    Ok(())
+}
+
 /// Of the leases of which that can be said: what is being made right now is left alone.
 fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Lease, Fate> {
     let fate = |entry: std::fs::DirEntry| {
@@ -133,16 +174,24 @@ fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Leas
         let is_begun = only.is_some() || age > PERIOD;
         let fate = match runtime.record(container) {
             Ok((record, state)) => match endpoint(&record, network) {
-                Some(endpoint) if is_begun || state.started_at.is_some() => Fate::There((
-                    UpdateAttachmentRequest {
+                Some(endpoint) if is_begun || state.started_at.is_some() => {
+                    let news = UpdateAttachmentRequest {
                         container_id: record.id.clone(),
                         network_id: endpoint.network.clone(),
                         container_name: record.name.clone(),
                         aliases: aliases(&record.id, &record.name, record.config.hostname.as_deref(), endpoint),
                         resting: !state.status.is_active(),
-                    },
-                    lent,
-                )),
+                    };
+                    let is_lent = |address: &Ipv4Addr| {
+                        NetworkId::new(&endpoint.network)
+                            .and_then(|id| runtime.net().is_lent(&id, *address))
+                            .unwrap_or(true)
+                    };
+                    match endpoint.address.filter(|address| !is_lent(address)) {
+                        Some(address) => Fate::Forgotten(news, address),
+                        None => Fate::There((news, lent)),
+                    }
+                }
                 None if age > PERIOD + ARRIVAL_PATIENCE => Fate::Gone,
                 _ => return None,
             },
@@ -152,11 +201,4 @@ fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Leas
         Some((Lease { container: container.to_owned(), network: network.to_owned() }, fate))
     };
     std::fs::read_dir(markers).into_iter().flatten().flatten().filter_map(fate).collect()
-}
-
-/// How a container is on a network, which the marker of a killed command calls as its user has.
-fn endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
-    let is_it =
-        |own: &&EndpointConfig| own.network.starts_with(network) || own.network_name.as_deref() == Some(network);
-    record.config.endpoints.iter().filter(|own| own.overlay).find(is_it)
 }
