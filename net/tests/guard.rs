@@ -90,6 +90,41 @@ fn nobody_takes_what_another_has_on_a_bridge() {
     });
 }
 
+fn send_frame(sandbox: &Sandbox, frame: &[u8]) {
+    let open = "import socket; s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW); s.bind(('eth0', 0))";
+    inside(&sandbox.namespace, "python3", &["-c", &format!("{open}; s.send(bytes({frame:?}))")]);
+}
+
+#[test]
+fn the_host_hears_a_container_as_what_it_is_only() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let thief = connect(&machine, 1, &["bridge"]);
+        let (own, gateway) = (&thief.endpoints[0], thief.endpoints[0].gateway.unwrap());
+        common::run("sysctl", &["-w", "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.skep0.rp_filter=0"]);
+        let listener = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 7)).unwrap();
+        let say = |to: [u8; 6], source: Ipv4Addr, word: u8| {
+            let mut header =
+                [&[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..], &source.octets(), &gateway.octets()].concat();
+            let sum: u32 = header.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
+            header[10..12].copy_from_slice(&(!u16::try_from(sum % 0xffff).unwrap()).to_be_bytes());
+            send_frame(&thief, &[&to[..], &own.mac.0, &[8, 0], &header, &[0, 7, 0, 7, 0, 9, 0, 0, word]].concat());
+        };
+        let shown = common::run("ip", &["-brief", "link", "show", "skep0"]);
+        let bridge = shown.split_whitespace().nth(2).unwrap().parse::<skep_net::MacAddress>().unwrap().0;
+        say(bridge, Ipv4Addr::new(127, 0, 0, 2), 1);
+        say([0x01, 0x80, 0xc2, 0, 0, 0x0e], own.address.addr(), 2);
+        say(bridge, own.address.addr(), 3);
+        let mut heard = [0];
+        listener.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+        listener.recv(&mut heard).unwrap();
+        assert_eq!(heard, [3]);
+        // With it, the host would take whoever says so for its router.
+        assert_eq!(common::run("ip", &["-6", "address", "show", "skep0"]), "");
+        machine.net.disconnect(&id(1)).unwrap();
+    });
+}
+
 #[test]
 fn tags_hide_no_claim() {
     on_a_host(|| {
@@ -100,10 +135,7 @@ fn tags_hide_no_claim() {
         let claim = |tags: usize, address: Ipv4Addr| {
             let head = [&[0xff; 6][..], &own.mac.0, &[0x81, 0, 0, 0].repeat(tags), &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1]];
             let frame = [&head.concat()[..], &own.mac.0, &address.octets(), &[0; 6], &target.octets()].concat();
-            let program = format!(
-                "import socket; s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW); s.bind(('eth0', 0)); s.send(bytes({frame:?}))"
-            );
-            inside(&thief.namespace, "python3", &["-c", &program]);
+            send_frame(&thief, &frame);
             neighbour(&victim, address.into()).contains(&own.mac.to_string())
         };
         assert!((0..4).all(|tags| !claim(tags, own.gateway.unwrap())));

@@ -104,7 +104,7 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
         Chain::base("forward", "filter", Hook::Forward, 0, forward(networks, family, treatment.forwards_for_us)),
     ]);
     if family == Family::Ipv4 {
-        chains.insert(0, Chain::base(GUARD, "filter", Hook::Prerouting, -300, vec![guard_loopback()]));
+        chains.insert(0, Chain::base(GUARD, "filter", Hook::Prerouting, -300, guard_host(networks)));
     }
     Ruleset { layer: family.into(), maps, chains }
 }
@@ -132,10 +132,17 @@ fn translate(family: Family) -> Vec<Rule> {
     ]
 }
 
-/// Nothing from outside may address 127.0.0.0/8: a port published there is this machine's alone,
-/// and translation comes before the kernel would refuse the packet. Of ::1 it refuses them before.
-fn guard_loopback() -> Rule {
-    rule([ruleset::destination(loopback(Family::Ipv4)), ruleset::incoming_link("lo", false), ruleset::discard()])
+/// Nothing from outside may address 127.0.0.0/8: a port published there is this machine's alone, and translation comes before the
+/// kernel would refuse the packet. Of ::1 it refuses them before. Nor may it be from there, which it takes from our bridges
+/// (`route_localnet`). Who is on an isolated network reaches none of this machine's addresses.
+fn guard_host(networks: &[&NetworkDefinition]) -> Vec<Rule> {
+    let own = loopback(Family::Ipv4);
+    let from_outside = |is_own| rule([is_own, ruleset::incoming_link("lo", false), ruleset::discard()]);
+    let isolated = networks.iter().filter(|network| network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated);
+    let isolated = isolated.map(|network| {
+        rule([ruleset::incoming_link(&bridge_name(network), true), ruleset::to_this_machine(), ruleset::discard()])
+    });
+    [ruleset::destination(own), ruleset::source(own)].map(from_outside).into_iter().chain(isolated).collect()
 }
 
 fn loopback(family: Family) -> IpNet {

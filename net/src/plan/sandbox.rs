@@ -14,6 +14,7 @@ use crate::linux::{FORWARDING, FORWARDING_IPV6};
 use crate::model::{Family, Firewall, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Space};
 use crate::nft::ruleset::{self, rule};
 use crate::nft::{Chain, Data, Hook, Key, Map, Ruleset};
+use crate::options::GatewayMode;
 use crate::results::{Endpoint, Ipv6Leg};
 use crate::state::{SandboxRecord, State};
 use crate::store::{NetworkDefinition, NetworkDriver};
@@ -215,8 +216,13 @@ pub(crate) fn bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan
         // Replies to connections that this machine made to 127.0.0.1 come in over the bridge.
         host.sysctls.insert(format!("net/ipv4/conf/{name}/route_localnet"), "1".to_owned());
     }
-    if network.ipv6.is_some() && !network.is_hosts_gateway(Family::Ipv6) {
-        // It would give itself an address, at which containers reach this machine.
+    let is_without_ipv6 = match network.ipv6 {
+        Some(_) => !network.is_hosts_gateway(Family::Ipv6),
+        // One on which the host has no address may be a bridge of its owner's.
+        None => network.is_hosts_gateway(Family::Ipv4) || network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated,
+    };
+    if is_without_ipv6 {
+        // It would give itself an address, at which containers reach this machine, and take one of them for its router.
         host.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "1".to_owned());
     }
     let ipv6 = network.ipv6.as_ref().filter(|_| network.is_hosts_gateway(Family::Ipv6));

@@ -33,26 +33,26 @@ pub(super) fn keep_out(node: &NodeRecord, ruleset: &mut Ruleset) {
     };
     ruleset.maps.push(set(NODES, Key::Address, nodes.into_iter().map(|node| node.octets().to_vec()).collect()));
     let is_frame = || rule([ruleset::protocol(PortProtocol::Udp), ruleset::destination_port(intent.data_path_port)]);
-    // What a container sends leaves with its node's address.
+    let mut rules = Vec::new();
     if let Some(guard) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
+        let of_container = || rule([is_frame(), ruleset::incoming_link_in(BRIDGES)]);
+        // It would leave with its node's address.
         let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
-        let forged = |to| rule([is_frame(), ruleset::incoming_link_in(BRIDGES), to, ruleset::discard()]);
-        guard.rules.extend([to_nodes, ruleset::to_this_machine()].map(forged));
+        guard.rules.push(rule([of_container(), to_nodes, ruleset::discard()]));
+        // It may say that it is from anywhere, and to everybody.
+        rules.push(rule([of_container(), ruleset::discard()]));
     }
     // Where addresses are translated between the nodes, they may arrive from others than they are known by.
-    if !intent.untranslated {
-        return;
+    if intent.untranslated {
+        let identifiers = overlays.into_iter().map(|vni| ruleset::identifier(vni).to_vec());
+        ruleset.maps.push(set(OVERLAYS, Key::Number, identifiers.collect()));
+        let is_ours = || rule([is_frame(), vec![ruleset::load_identifier(), E::InSet { set: OVERLAYS.to_owned() }]]);
+        let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
+        // Other nodes do not know this one's other addresses, and let their containers send there.
+        let to_others = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
+        rules.extend([from_others, to_others].map(|is_strange| rule([is_ours(), is_strange, ruleset::discard()])));
     }
-    ruleset.maps.push(set(
-        OVERLAYS,
-        Key::Number,
-        overlays.into_iter().map(|vni| ruleset::identifier(vni).to_vec()).collect(),
-    ));
-    let drop_others = rule([
-        is_frame(),
-        vec![ruleset::load_identifier(), E::InSet { set: OVERLAYS.to_owned() }],
-        vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }],
-        ruleset::discard(),
-    ]);
-    ruleset.chains.push(Chain::base("strangers", "filter", Hook::Input, 0, vec![drop_others]));
+    if !rules.is_empty() {
+        ruleset.chains.push(Chain::base("strangers", "filter", Hook::Input, 0, rules));
+    }
 }

@@ -448,7 +448,7 @@ fn strangers_are_kept_out_where_everybody_is_known_by_his_address() {
     let mut state = state_with(Backend::Nftables);
     let keeps_out = |state: &State| {
         let ruleset = host_firewall(state).unwrap().ruleset.unwrap();
-        ruleset.chains.iter().any(|chain| chain.name == "strangers")
+        ruleset.maps.iter().any(|map| map.name == "overlays")
     };
     assert!(!keeps_out(&state), "somebody's address may be translated");
     record_of(&mut state).intent.untranslated = true;
