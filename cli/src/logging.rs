@@ -42,11 +42,14 @@ pub(crate) fn start(level: &str, file: Option<&Path>, traces: Option<Traces>) ->
         }
         None => BoxMakeWriter::new(std::io::stderr),
     };
+    // That a line could not be written would be printed, which ends a program whose stderr is on the same full disk.
     let Some(traces) = traces else {
-        tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(writer).init();
+        let log = tracing_subscriber::fmt().log_internal_errors(false);
+        log.with_env_filter(filter).with_ansi(false).with_writer(writer).init();
         return Ok(());
     };
-    let log = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(writer).with_filter(filter);
+    let log = tracing_subscriber::fmt::layer().log_internal_errors(false);
+    let log = log.with_ansi(false).with_writer(writer).with_filter(filter);
     let traces = traces.with_filter(Targets::new().with_target("skep", Level::INFO));
     tracing_subscriber::registry().with(log).with(traces).init();
     Ok(())

@@ -538,12 +538,15 @@ impl Active {
 
     async fn follow(&self, message: &SessionMessage) -> Result<(), NodeError> {
         if !message.managers.is_empty() {
-            self.managers.set(message.managers.clone());
-            let known: Vec<KnownManager> = message
-                .managers
-                .iter()
-                .map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() })
-                .collect();
+            let (mut managers, own) = (message.managers.clone(), self.state().clone());
+            // The message may be from before it has moved, and is the last if it is the only manager.
+            for manager in managers.iter_mut().filter(|it| it.node_id == own.node_id && !own.advertise_addr.is_empty())
+            {
+                manager.addr.clone_from(&own.advertise_addr);
+            }
+            self.managers.set(managers.clone());
+            let known: Vec<KnownManager> =
+                managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
             let changed = {
                 let mut state = self.state();
                 let changed = state.managers != known;

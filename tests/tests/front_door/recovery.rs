@@ -187,3 +187,19 @@ fn a_node_whose_files_are_damaged_says_which_and_can_leave() {
         });
     }
 }
+
+#[test]
+fn an_agent_goes_on_without_room_for_its_log() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let full = || fs::File::options().write(true).open("/dev/full").unwrap();
+    let mut agent = node.command(&["--log-level", "info", "agent"]).stdout(full()).stderr(full()).spawn().unwrap();
+    wait_until(Duration::from_secs(30), "the agent's socket", || {
+        node.run_root.join("swarm/control.sock").exists().then_some(()).ok_or("there is none".to_owned())
+    });
+    swarm::init(node);
+    wait_status(node, "node1", "Ready");
+    assert_eq!(agent.try_wait().unwrap(), None);
+    node.skep(&["swarm", "leave", "--force"]).ok();
+    assert!(agent.wait().unwrap().success());
+}

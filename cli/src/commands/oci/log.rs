@@ -28,7 +28,8 @@ pub(super) fn start(oci: &Oci) -> Result<()> {
         None => BoxMakeWriter::new(std::io::stderr),
     };
     let level = if oci.debug { Level::DEBUG } else { Level::INFO };
-    tracing_subscriber::fmt().with_max_level(level).with_writer(writer).event_format(Form(oci.log_format)).init();
+    let log = tracing_subscriber::fmt().log_internal_errors(false);
+    log.with_max_level(level).with_writer(writer).event_format(Form(oci.log_format)).init();
     Ok(())
 }
 
