@@ -302,7 +302,7 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec) ->
     // A canary that nobody has promoted is no way back. Where one is being taken back, it is the previous specification.
     let is_unproved = is_under_way && canary(&previous) > 0 && !is_promoted && !goes_back;
     // Nor is an update that has failed.
-    let is_unproved = is_unproved || stored.update_state() == UpdateState::Paused;
+    let is_unproved = is_unproved || view.has_failed_update(stored);
     match &stored.previous_spec {
         // Back from an update leads what it has not finished, and not what else is changed meanwhile.
         Some(before) if is_unproved || is_under_way && !redeploys => {

@@ -82,7 +82,7 @@ impl Node {
     }
 
     /// Whether new tasks may go there.
-    pub(crate) fn may_take_tasks(&self) -> bool {
+    pub fn may_take_tasks(&self) -> bool {
         self.status.state == NodeState::Ready && self.spec.availability == NodeAvailability::Active
     }
 

@@ -90,9 +90,9 @@ impl Service {
         self.phase() == Phase::Paused || self.canary().is_some()
     }
 
-    /// The service as it was before its canary, or before an update that has failed: from that, other places are still filled.
-    pub(crate) fn before_update(&self) -> Option<Self> {
-        let is_unproved = self.canary().is_some() || self.update_state() == UpdateState::Paused;
+    /// The service as it was before its canary, or before an update that `has_failed`: from that, other places are still filled.
+    pub(crate) fn before_update(&self, has_failed: bool) -> Option<Self> {
+        let is_unproved = self.canary().is_some() || has_failed;
         let spec = self.previous_spec.as_ref().filter(|_| is_unproved)?.clone();
         Some(Self { spec, spec_version: self.previous_spec_version, ..self.clone() })
     }

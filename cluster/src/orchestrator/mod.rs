@@ -153,7 +153,7 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
     let occupied = single::occupied(context, service);
     let mut budget = drain::Budget::of(context, service, &plan.kept, plan.create.len());
     // A canary is no larger for a larger service.
-    let before = service.before_update();
+    let before = service.before_update(context.view.has_failed_update(service));
     let taken = if plan.create.is_empty() { BTreeSet::new() } else { jobs::taken(context, service) };
     for place in plan.create {
         let waits = stopping.contains_key(&place) || taken.contains(&place);

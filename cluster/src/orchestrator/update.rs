@@ -38,13 +38,15 @@ pub(crate) fn plan(
     match service.phase() {
         Phase::Paused => (BTreeSet::new(), None),
         Phase::Idle if slots().any(dirty) => {
+            // Where it is still said how the last one has ended, a node that was paused has its turn in that.
+            let goes_back = service.update_state() == UpdateState::RollbackCompleted;
             let status = UpdateStatus {
-                state: UpdateState::Updating,
+                state: if goes_back { UpdateState::RollbackStarted } else { UpdateState::Updating },
                 started_at_ns: context.now_ns,
                 completed_at_ns: 0,
-                message: IN_PROGRESS.into(),
+                message: if goes_back { "rollback in progress" } else { IN_PROGRESS }.into(),
                 since_version: service.spec_version,
-                promoted: false,
+                promoted: service.update_status.as_ref().is_some_and(|last| last.promoted),
             };
             (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
         }
@@ -104,8 +106,9 @@ impl<'a> Progress<'a> {
         };
         let is_busy = updates && busy_until.is_none_or(|until| until > context.now_ns);
         // A paused update that is taken up costs no other task while what it has made before keeps failing.
-        let is_forward = service.update_state() == UpdateState::Updating;
-        let head = slot.head().filter(|_| is_forward && !dirty && failure.is_none());
+        let pauses =
+            service.update_state() == UpdateState::Updating && config.failure_action == UpdateFailureAction::Pause;
+        let head = slot.head().filter(|_| pauses && !dirty && failure.is_none());
         let doubted = head.and_then(|head| in_doubt(head, monitor, context.now_ns));
         Progress {
             slot,

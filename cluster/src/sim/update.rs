@@ -380,3 +380,37 @@ fn a_node_that_only_a_failed_update_admits_gets_no_task() {
     world.ticks(10);
     assert_eq!((update_state(&world), world.view.tasks_of_node("node2").count()), (UpdateState::Paused, 0));
 }
+
+#[test]
+fn a_node_that_was_paused_during_a_rollback_has_its_turn_in_that() {
+    let mut world = World::new(2, 0);
+    let spec = ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") };
+    world.add_service("s", with_update(spec, UpdateConfig { canary: 1, ..one_by_one() })).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(20);
+    world.promote_service("s").unwrap();
+    world.ticks(20);
+    world.set_availability("node1", NodeAvailability::Pause).unwrap();
+    world.roll_back_service("s").unwrap();
+    world.ticks(20);
+    world.set_availability("node1", NodeAvailability::Active).unwrap();
+    world.ticks(20);
+    assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 2)]));
+    assert_eq!(update_state(&world), UpdateState::RollbackCompleted);
+}
+
+#[test]
+fn a_paused_update_that_has_come_through_is_the_way_back_of_the_next() {
+    let mut world = World::new(1, 0);
+    world.add_service("s", replicated(1, "v1")).unwrap();
+    world.ticks(6);
+    world.set_fate("v2", Fate::FailsToStart);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(10);
+    world.set_fate("v2", Fate::Runs);
+    world.ticks(40);
+    assert_eq!((world.up("s").len(), update_state(&world)), (1, UpdateState::Paused));
+    world.update_service("s", image("v3")).unwrap();
+    assert_eq!(world.view.services()["s"].previous_spec.as_ref().unwrap().task.container.image, "v2");
+}

@@ -12,7 +12,7 @@ use super::requests::Requests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, Cluster, ClusterId, Meta, Network, NetworkId, Node, NodeId, Service,
-    ServiceId, Task, TaskId, TaskState,
+    ServiceId, Task, TaskId, TaskState, UpdateState, is_dirty,
 };
 
 /// Why a transaction does not fit on the state that it met.
@@ -119,6 +119,16 @@ impl View {
     /// All services, by id.
     pub(crate) fn services(&self) -> &Table<ServiceId, Service> {
         self.services.all()
+    }
+
+    /// Whether a service's update is paused, and has not come through all the same: what failed once may run by now.
+    pub(crate) fn has_failed_update(&self, service: &Service) -> bool {
+        let is_through = || {
+            let node = |task: &Task| self.nodes().get(&task.node_id).map(AsRef::as_ref);
+            let mut wanted = self.tasks_of_service(&service.id).filter(|task| task.is_wanted()).peekable();
+            wanted.peek().is_some() && wanted.all(|task| task.is_up() && !is_dirty(service, task, node(task)))
+        };
+        service.update_state() == UpdateState::Paused && !is_through()
     }
 
     /// The services of that name, those that are being removed included.

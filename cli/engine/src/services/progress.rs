@@ -491,7 +491,9 @@ fn newest_by_place<'a>(service: &Service, seen: &'a Seen) -> BTreeMap<Place, &'a
         let node = seen.nodes.get(&task.node_id);
         // On a node that is drained, it runs until another does.
         let is_leaving = task.slot > 0 && task.is_wanted() && task.state() == TaskState::Running;
-        let is_there = |node: &Node| node.may_keep_tasks() || is_leaving && !node.is_down();
+        // On a node that is paused, a global service gets none in place of one that has ended.
+        let is_final = |node: &Node| task.slot == 0 && !task.is_wanted() && !node.may_take_tasks();
+        let is_there = |node: &Node| node.may_keep_tasks() && !is_final(node) || is_leaving && !node.is_down();
         let gone = !task.node_id.is_empty() && !node.is_some_and(is_there);
         if gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) {
             continue;
