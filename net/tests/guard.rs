@@ -120,7 +120,7 @@ fn the_host_hears_a_container_as_what_it_is_only() {
         listener.recv(&mut heard).unwrap();
         assert_eq!(heard, [3]);
         // With it, the host would take whoever says so for its router.
-        assert_eq!(common::run("ip", &["-6", "address", "show", "skep0"]), "");
+        assert_eq!(common::run("ip", &["-6", "address", "show", "scope", "link"]), "");
         machine.net.disconnect(&id(1)).unwrap();
     });
 }

@@ -72,12 +72,6 @@ pub(crate) fn hidden() -> impl Iterator<Item = Rule> {
     ETHERTYPES_TAGGED.into_iter().flat_map(behind)
 }
 
-/// Matches frames to the addresses that no bridge passes on (IEEE 802.1D, table 7-10). The kernel takes them up at the port itself,
-/// past the rules for what comes in.
-pub(crate) fn for_the_port() -> Rule {
-    vec![payload(LINK_HEADER, 0, 5, 0), equals(&[0x01, 0x80, 0xc2, 0, 0])]
-}
-
 /// Matches frames with an IPv4 packet and no tag, which most are.
 pub(crate) fn plain_ipv4() -> Rule {
     has_type(ETHERTYPE_IPV4, 0)

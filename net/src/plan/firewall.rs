@@ -17,7 +17,7 @@ use crate::options::GatewayMode;
 use crate::results::{DisplacedPort, Endpoint};
 use crate::state::{SandboxRecord, State};
 use crate::store::NetworkDefinition;
-use crate::{ports, xfrm};
+use crate::{names, ports, xfrm};
 
 /// The set of this machine's bridges.
 pub(super) const BRIDGES: &str = "bridges";
@@ -142,7 +142,10 @@ fn guard_host(networks: &[&NetworkDefinition]) -> Vec<Rule> {
     let isolated = isolated.map(|network| {
         rule([ruleset::incoming_link(&bridge_name(network), true), ruleset::to_this_machine(), ruleset::discard()])
     });
-    [ruleset::destination(own), ruleset::source(own)].map(from_outside).into_iter().chain(isolated).collect()
+    // Frames to the addresses that no bridge passes on (IEEE 802.1D, table 7-10) are taken up at its port, past all rules for frames.
+    let by_port = rule([ruleset::incoming_link_begins(names::VETH_PREFIX, true), ruleset::discard()]);
+    let of_loopback = [ruleset::destination(own), ruleset::source(own)].map(from_outside);
+    of_loopback.into_iter().chain([by_port]).chain(isolated).collect()
 }
 
 fn loopback(family: Family) -> IpNet {

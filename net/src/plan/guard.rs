@@ -120,7 +120,7 @@ fn on_host(state: &State) -> Option<Firewall> {
         ),
     ]);
     let by_port = vec![ruleset::load_port(), E::VerdictMap { map: NETWORKS.to_owned() }];
-    chains.extend([guarding(None, &by_port), ports_take_nothing()]);
+    chains.push(guarding(None, &by_port));
     Some(Firewall::new(Ruleset { layer: Layer::Frames, maps, chains }))
 }
 
@@ -173,7 +173,7 @@ fn on_overlay(state: &State, network: &OverlayIntent) -> Firewall {
     let has_port = network.lb_address.is_some() && !network.ingress;
     let balancer = has_port.then(|| names::veth("balancer", network.id.as_str()));
     let to_others = vec![E::Verdict(Verdict::Goto(OTHERS.to_owned()))];
-    let chains = vec![Chain::plain(OTHERS.to_owned(), others), guarding(balancer, &to_others), ports_take_nothing()];
+    let chains = vec![Chain::plain(OTHERS.to_owned(), others), guarding(balancer, &to_others)];
     Firewall::new(Ruleset { layer: Layer::Frames, maps: own(&legs(state, &network.id)), chains })
 }
 
@@ -219,13 +219,6 @@ fn guarding(balancer: Option<String>, look: &Rule) -> Chain {
     rules.push(rule([Claim::Advertisement.is_made(), look.clone()]));
     rules.extend([is_own(Claim::Ipv6), look.clone()]);
     Chain::base("guard", "filter", Hook::Prerouting, BEFORE_ALL, rules)
-}
-
-/// Else a container could speak to the machine as from no bridge, and as anybody.
-fn ports_take_nothing() -> Chain {
-    let of_container = ruleset::incoming_link_begins(names::VETH_PREFIX, true);
-    let drop = rule([claims::for_the_port(), of_container, ruleset::discard()]);
-    Chain::base("ports", "filter", Hook::Input, BEFORE_ALL, vec![drop])
 }
 
 /// Drops what claims something that `is_taken`.

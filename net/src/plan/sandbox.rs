@@ -138,6 +138,10 @@ fn leg(
     let outer = End { place: outside(state, endpoint), name: &port };
     let inner = End { place: inside.clone(), name: &endpoint.interface };
     veth(plan, &outer, &bridge_name, &inner, endpoint.mac, mtu, mode);
+    if !endpoint.overlay {
+        // Some frames end at the port itself, and the host would take their sender for its router.
+        plan.space(&Place::Host).sysctls.insert(format!("net/ipv6/conf/{port}/disable_ipv6"), "1".to_owned());
+    }
     Ok(())
 }
 
