@@ -70,7 +70,7 @@ fn root_inside_is_nobody_outside_and_his_files_are_everybodys() {
     // Who has its name later is somebody else.
     one.skep(&["rm", "-f", "ann"]).ok();
     one.skep(&["run", "-d", "--name", "ann", "--userns", "auto", "busybox", "sleep", "1000"]).ok();
-    one.skep(&["restart", "-t", "0", "beside"]).fails_saying(1, &["cannot share namespaces of ann"]);
+    one.skep(&["restart", "-t", "0", "beside"]).fails_saying(1, &["No such container"]);
 }
 
 #[test]
