@@ -360,7 +360,7 @@ fn a_subnets_route_and_a_containers_namespace_are_put_back() {
     node.namespace.tool(&["ip", "route", "del", &subnet]).unwrap();
     node.namespace.tool(&["sh", "-c", "echo 0 >/proc/sys/net/ipv4/conf/skep0/forwarding"]).unwrap();
     let namespace = node.skep(&["inspect", "--format", "{{.NetworkSettings.SandboxKey}}", &id]).ok();
-    node.namespace.tool(&["umount", "--lazy", &namespace]).unwrap();
+    node.namespace.tool(&["umount", "-l", &namespace]).unwrap();
     let said = node.skep(&["network", "doctor", "--repair"]).stdout;
     assert!(said.contains(&format!("the route to {subnet}")) && said.contains("skep0/forwarding"), "{said}");
     wait_until(Duration::from_secs(30), "the server again", get);
