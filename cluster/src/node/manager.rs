@@ -362,10 +362,12 @@ fn hearsay(images: &Broker, dispatcher: &Dispatcher) -> Hearsay {
 /// The node of the leader whom this member has followed last, if it has not answered within the time that a worker has to come back.
 async fn fallen(raft: Arc<RaftNode>, parts: Parts, predecessor: Option<Member>) -> Option<NodeId> {
     let predecessor = predecessor?;
-    parts.surroundings.clock.sleep(parts.timing.return_of_node()).await;
+    let waited = parts.timing.return_of_node();
+    parts.surroundings.clock.sleep(waited).await;
     // One that was demoted is not asked any more.
     let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
-    (is_member && !raft.is_reachable(predecessor.raft_id)).then(|| predecessor.node_id.into())
+    // What it has answered before this one led, as to a manager that had just been started, says nothing.
+    (is_member && !raft.has_answered(predecessor.raft_id, waited)).then(|| predecessor.node_id.into())
 }
 
 fn start_brains(

@@ -242,7 +242,12 @@ impl RaftNode {
 
     /// Whether this leader has lately heard of a member. Itself always.
     pub(crate) fn is_reachable(&self, member: RaftId) -> bool {
-        member == self.id || self.heard.within(member, self.settings.timing.quorum_lost())
+        self.has_answered(member, self.settings.timing.quorum_lost())
+    }
+
+    /// Whether a member has answered this one within `limit`. Itself always has.
+    pub(crate) fn has_answered(&self, member: RaftId, limit: Duration) -> bool {
+        member == self.id || self.heard.within(member, limit)
     }
 
     /// Whether this member leads for all that it knows: a majority has answered it lately, and it hands nothing over. Another
