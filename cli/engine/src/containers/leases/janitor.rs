@@ -19,7 +19,7 @@ use super::{ARRIVAL_PATIENCE, Lease, aliases, arrival, directory, endpoint, lent
 use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::engine::Engine;
-use crate::error::{Result, chain_of};
+use crate::error::{Error, Result, chain_of};
 use crate::executor::TASK_LABEL;
 use crate::streams;
 
@@ -118,7 +118,8 @@ async fn look(
             Fate::Gone => engine.give_back(&[lease]).await,
             Fate::Forgotten(news, address) => {
                 told.remove(&lease);
-                lend_again(engine, runtime, news, address).await
+                let lent = lend_again(engine, runtime, news, address).await;
+                take_back_if_left(engine, runtime, lease).await.and(lent)
             }
             Fate::There(news) if told.get(&lease) == Some(&news) => continue,
             Fate::There(news) => {
@@ -162,6 +163,23 @@ async fn lend_again(engine: &Engine, runtime: &Runtime, news: UpdateAttachmentRe
         aside(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
     }
     Ok(())
+}
+
+/// A container that has gone while its address was asked for again may have given it back before it was lent. Its record changes
+/// before it gives anything back, so one of the two is sure to come last.
+async fn take_back_if_left(engine: &Engine, runtime: &Runtime, lease: Lease) -> Result<()> {
+    let (runtime, Lease { container, network }) = (runtime.clone(), lease.clone());
+    let is_on_it = aside(move || match runtime.record(&container) {
+        Ok((record, _)) => Ok(endpoint(&record, &network).is_some()),
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error) => Err(error.into()),
+    });
+    if is_on_it.await? {
+        return Ok(());
+    }
+    let marker = lease.marker(engine);
+    aside(move || std::fs::write(&marker, "").map_err(Error::file("write", &marker))).await?;
+    engine.give_back(&[lease]).await
 }
 
 /// Of the leases of which that can be said: what is being made right now is left alone.
