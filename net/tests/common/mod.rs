@@ -155,16 +155,22 @@ impl Server {
         let counter = connections.clone();
         let own = listener.try_clone().unwrap();
         std::thread::spawn(move || {
-            for stream in listener.incoming() {
-                let Ok(mut stream) = stream else { return };
+            let mut open = Vec::new();
+            for stream in listener.incoming().map_while(Result::ok).map(Arc::new) {
+                open.push(Arc::downgrade(&stream));
                 counter.fetch_add(1, Ordering::SeqCst);
                 let name = name.clone();
                 std::thread::spawn(move || {
-                    let peer = stream.peer_addr().unwrap();
+                    let (peer, mut stream) = (stream.peer_addr().unwrap(), &*stream);
                     let _ = write!(stream, "{name} {}", peer.ip());
                     let _ = stream.shutdown(std::net::Shutdown::Write);
                     let _ = stream.read(&mut [0; 16]);
                 });
+            }
+            // Who waits for a client's last word holds the namespace, for ever if the link goes first: another test's child has
+            // the client's socket, too, until it executes its program.
+            for stream in open.iter().filter_map(std::sync::Weak::upgrade) {
+                let _ = stream.shutdown(std::net::Shutdown::Both);
             }
         });
         Self { connections, listener: own }
