@@ -42,13 +42,15 @@ impl Net {
         }
     }
 
-    /// Whether this node has been told that somebody on it who is no task has this address of an overlay.
+    /// Whether this node has been told that somebody on it who is no task has this address of an overlay, and is called
+    /// `name` unless he has no names: the address may be that of somebody who has just gone.
     ///
     /// # Errors
     /// When the node's record cannot be read.
-    pub fn is_lent(&self, network: &NetworkId, address: Ipv4Addr) -> Result<bool> {
+    pub fn is_lent(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
         let Some(node) = self.node()? else { return Ok(false) };
         let found = node.intent.endpoint(network, address);
+        let found = found.filter(|it| it.names.is_empty() || it.names.iter().any(|own| own == name));
         Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
     }
 

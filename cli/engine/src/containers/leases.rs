@@ -150,7 +150,7 @@ impl Engine {
         endpoint.network = network.id;
         endpoint.overlay = true;
         endpoint.network_name = Some(network_name.clone());
-        if let Err(error) = arrival(runtime.net(), &endpoint.network, address).await {
+        if let Err(error) = arrival(runtime.net(), id, &endpoint.network, address).await {
             self.give_back(&[lease]).await.ok();
             return Err(error.because(format!("network {network_name} did not come to this node")));
         }
@@ -202,9 +202,9 @@ fn not_found(network: &str) -> Error {
 
 /// The network comes to this node because of the lease: waits for the agent to have made it. That it is here says nothing before
 /// the node knows of the lease: it may be about to go with the last container that was on it.
-async fn arrival(net: &Net, network: &str, address: Ipv4Addr) -> Result<()> {
+async fn arrival(net: &Net, container: &str, network: &str, address: Ipv4Addr) -> Result<()> {
     let (id, deadline) = (NetworkId::new(network)?, tokio::time::Instant::now() + ARRIVAL_PATIENCE);
-    while !net.is_lent(&id, address)? {
+    while !net.is_lent(&id, address, short_id(container))? {
         if tokio::time::Instant::now() > deadline {
             return Ok(net.inspect_network(network).map(drop)?);
         }

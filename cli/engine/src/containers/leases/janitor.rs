@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::stream::{self, BoxStream, StreamExt};
 use skep_cluster::api::{CreateAttachmentRequest, UpdateAttachmentRequest};
+use skep_common::names::short_id;
 use skep_net::NetworkId;
 use skep_runtime::Runtime;
 use tokio::sync::Notify;
@@ -158,7 +159,7 @@ async fn lend_again(engine: &Engine, runtime: &Runtime, news: UpdateAttachmentRe
     client.update_attachment(news).await?;
     let address = lent_address(&answer)?;
     if address != had {
-        arrival(runtime.net(), &network, address).await?;
+        arrival(runtime.net(), &container, &network, address).await?;
         let runtime = runtime.clone();
         aside(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
     }
@@ -202,7 +203,7 @@ fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Leas
                     };
                     let is_lent = |address: &Ipv4Addr| {
                         NetworkId::new(&endpoint.network)
-                            .and_then(|id| runtime.net().is_lent(&id, *address))
+                            .and_then(|id| runtime.net().is_lent(&id, *address, short_id(container)))
                             .unwrap_or(true)
                     };
                     match endpoint.address.filter(|address| !is_lent(address)) {
