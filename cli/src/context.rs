@@ -95,9 +95,12 @@ pub(crate) fn block_on_here<T>(future: impl Future<Output = Result<T>>) -> Resul
     skep_common::alone::alone(|| to_end(&mut tokio::runtime::Builder::new_current_thread(), future))
 }
 
-/// Runs the agent to its end, on all of the machine's processors.
+/// Runs the agent to its end. What it has to compute or to wait for is done aside, on all processors; its async threads only pass
+/// messages on, and each one more of them is woken for every message to see whether it could help.
 pub(crate) fn serve<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
-    to_end(tokio::runtime::Builder::new_multi_thread().thread_name("agent"), future)
+    const THREADS_MAX: usize = 4;
+    let threads = std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).clamp(1, THREADS_MAX));
+    to_end(tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("agent"), future)
 }
 
 fn to_end<T>(runtime: &mut tokio::runtime::Builder, future: impl Future<Output = Result<T>>) -> Result<T> {

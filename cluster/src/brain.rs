@@ -141,8 +141,10 @@ async fn turn(
             brain.clock_was_set(now_ns);
         }
         last = (begun, now_ns);
-        let decision = brain.decide(&view, now_ns, &mut || chance.id());
-        drop(view);
+        let chance = chance.clone();
+        let decided = surroundings.aside(move || (brain.decide(&view, now_ns, &mut || chance.id()), brain));
+        let Ok((decision, returned)) = decided.await else { return };
+        brain = returned;
         let took = clock.instant().saturating_duration_since(begun);
         measures.decided(brain.name(), took);
         if took >= pace.debounce {

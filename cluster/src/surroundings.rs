@@ -122,6 +122,18 @@ impl Surroundings {
         Self { clock, chance, threads, measures: Measures::default() }
     }
 
+    /// What `work` gives, which may take long: it is done in the caller's span, and holds up no async thread.
+    ///
+    /// # Errors
+    /// If it did not come to its end: the runtime ends.
+    pub(crate) async fn aside<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, oneshot::error::RecvError> {
+        let span = tracing::Span::current();
+        done(move || span.in_scope(work), |work| self.threads.begin(work)).await
+    }
+
     /// Those of a simulation.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn simulated(clock: Arc<dyn Clock>, chance: Arc<dyn Chance>) -> Self {

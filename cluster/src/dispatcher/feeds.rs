@@ -14,7 +14,6 @@ use super::sessions::Session;
 use super::tables::{Common, Concerned, Directory, Tables};
 use crate::api::{self, AssignmentsMessage, SessionMessage};
 use crate::model::{Assignment, AssignmentKey, Batch, Change, Node, NodeId};
-use crate::surroundings::done;
 
 /// What a node was sent is compared with what is now so often, though nothing concerns it.
 const REFRESH: Duration = Duration::from_secs(60);
@@ -26,8 +25,7 @@ type Sender<T> = mpsc::Sender<Result<T, Status>>;
 impl Shared {
     /// Has done what may take long; `None` if the runtime ends.
     async fn aside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let span = tracing::Span::current();
-        let done = done(move || span.in_scope(work), |work| self.surroundings.threads.begin(work)).await;
+        let done = self.surroundings.aside(work).await;
         let failed = "what the nodes have to be told could not be worked out";
         done.inspect_err(|error| tracing::error!(%error, "{failed}")).ok()
     }
