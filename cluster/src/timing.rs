@@ -3,6 +3,9 @@
 use std::iter;
 use std::time::Duration;
 
+/// Who follows the store for something rare looks at it no more often: thousands of commits a second would each wake him.
+pub(crate) const LOOKS_APART: Duration = Duration::from_millis(10);
+
 /// All time limits of the wire and of raft, derived from one factor.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Timing {

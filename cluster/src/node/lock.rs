@@ -13,6 +13,7 @@ use super::state::Files;
 use crate::error::chain;
 use crate::raft::RaftNode;
 use crate::store::{Store, View};
+use crate::timing::LOOKS_APART;
 
 /// Works until `stop`. Only a member acts: what one that still catches up knows may have changed long ago.
 pub(super) async fn keep(
@@ -36,6 +37,7 @@ pub(super) async fn keep(
             tracing::error!(error = chain(&error), "this manager's keys are not kept as the swarm wants it yet");
         }
         drop(view);
+        parts.surroundings.clock.sleep(LOOKS_APART).await;
         let pause = parts.surroundings.clock.sleep(parts.timing.scale(5000));
         // Cancel safe: all arms only wait.
         tokio::select! {

@@ -10,7 +10,7 @@ use crate::model::{Node, NodeRole};
 use crate::raft::RaftNode;
 use crate::store::{ProposeError, Store, update};
 use crate::surroundings::Clock;
-use crate::timing::Timing;
+use crate::timing::{LOOKS_APART, Timing};
 
 /// Works until `stop`.
 pub(super) async fn run(raft: Arc<RaftNode>, timing: Timing, clock: Arc<dyn Clock>, stop: CancellationToken) {
@@ -27,6 +27,7 @@ pub(super) async fn run(raft: Arc<RaftNode>, timing: Timing, clock: Arc<dyn Cloc
                 return;
             }
         }
+        clock.sleep(LOOKS_APART).await;
         // Cancel safe: all arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,

@@ -68,13 +68,24 @@ impl Machine {
     fn restore(&mut self, meta: &SnapshotMeta<RaftId, Node>, view: View) {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.show(view);
+        self.note_level(&view);
+        self.views.send_replace(Arc::new(view));
     }
 
-    fn show(&self, view: View) {
+    fn note_level(&self, view: &View) {
         // Without a cluster it is not known yet, however new this release is.
         self.agreed.note(view.cluster().map_or(0, |cluster| cluster.level));
-        self.views.send_replace(Arc::new(view));
+    }
+
+    /// Changes the newest view in its place: only what somebody else still looks at is copied.
+    fn carry_out(&self, index: u64, transaction: Option<&StoreTransaction>) -> Result<Outcome, Newer> {
+        let mut outcome = Err(Newer);
+        self.views.send_if_modified(|view| {
+            outcome = carry_out(Arc::make_mut(view), index, transaction);
+            self.note_level(view);
+            outcome.is_ok()
+        });
+        outcome
     }
 }
 
@@ -113,12 +124,21 @@ pub(super) fn view_of(stored: &Stored, path: &Path) -> Result<View, RaftError> {
 /// # Errors
 /// If a newer release has written it. The view is as before.
 pub(super) fn apply_one(view: &mut View, entry: &Entry<TypeConfig>) -> Result<Outcome, Newer> {
-    let index = entry.log_id.index;
+    carry_out(view, entry.log_id.index, transaction_of(entry)?.as_ref())
+}
+
+fn transaction_of(entry: &Entry<TypeConfig>) -> Result<Option<StoreTransaction>, Newer> {
+    match &entry.payload {
+        EntryPayload::Normal(transaction) => read(&transaction.0).map(Some),
+        EntryPayload::Blank | EntryPayload::Membership(_) => Ok(None),
+    }
+}
+
+fn carry_out(view: &mut View, index: u64, transaction: Option<&StoreTransaction>) -> Result<Outcome, Newer> {
     let mut refused = None;
-    if let EntryPayload::Normal(transaction) = &entry.payload {
-        let transaction: StoreTransaction = read(&transaction.0)?;
+    if let Some(transaction) = transaction {
         view.raise(transaction.version_base);
-        refused = view.apply(&transaction, view.version_at(index)).err();
+        refused = view.apply(transaction, view.version_at(index)).err();
         if refused == Some(ApplyError::Unknown) {
             return Err(Newer);
         }
@@ -140,17 +160,19 @@ impl RaftStateMachine<TypeConfig> for Machine {
         I: IntoIterator<Item = Entry<TypeConfig>> + Send,
         I::IntoIter: Send,
     {
-        let mut view = View::clone(&self.views.borrow());
         let mut outcomes = Vec::new();
         for entry in entries {
-            let applied = apply_one(&mut view, &entry);
+            if !outcomes.is_empty() {
+                // Whoever catches up has thousands, and shares this thread with what answers heartbeats.
+                tokio::task::coop::consume_budget().await;
+            }
+            let applied = transaction_of(&entry).and_then(|read| self.carry_out(entry.log_id.index, read.as_ref()));
             outcomes.push(applied.map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?);
             self.applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
         }
-        self.show(view);
         Ok(outcomes)
     }
 
@@ -175,7 +197,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
     ) -> Result<(), Failure> {
         let stored = Stored { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
         // Read first: it replaces one that this release can read.
-        let view = read(&stored.data).map(View::from_snapshot);
+        let data = stored.data.clone();
+        let view = files::run(self.room.files().as_ref(), move || read(&data).map(View::from_snapshot)).await;
+        let view = view.and_then(|view| view.map_err(std::io::Error::other));
         let view =
             view.map_err(|error| StorageIOError::read_snapshot(Some(meta.signature()), AnyError::new(&error)))?;
         let older = older_snapshots(&self.views.borrow());
@@ -207,7 +231,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             last_membership: self.membership.clone(),
             snapshot_id: format!("{at}-{}", SystemChance.id()),
         };
-        let stored = Stored { meta, data: Arc::new(self.view.snapshot().encode_to_vec()) };
+        let view = self.view.clone();
+        let data = files::run(self.room.files().as_ref(), move || view.snapshot().encode_to_vec()).await;
+        let data = data.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
+        let stored = Stored { meta, data: Arc::new(data) };
         save(&self.file, &self.room, stored.clone(), older_snapshots(&self.view)).await?;
         Ok(stored.to_openraft())
     }

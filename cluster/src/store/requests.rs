@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use rpds::RedBlackTreeMapSync;
+use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use skep_common::duration::SECOND_NS;
 
 use crate::api::{RequestDone, StoreTransaction};
@@ -18,7 +18,8 @@ const REMEMBERED_MIN: usize = 500;
 /// The newest requests. A clone costs nothing.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Requests {
-    answers: RedBlackTreeMapSync<Arc<str>, Arc<str>>,
+    /// In no order, and never gone through: their names are random, and a tree of them would be walked in memory that is cold.
+    answers: HashTrieMapSync<Arc<str>, Arc<str>>,
     by_version: RedBlackTreeMapSync<(u64, Arc<str>), i64>,
 }
 

@@ -63,7 +63,7 @@ pub(crate) type Table<K, V> = RedBlackTreeMapSync<K, Arc<V>>;
 /// The objects that belong to others, by the others' ids.
 type Index<Owner, K, V> = RedBlackTreeMapSync<Owner, Table<K, V>>;
 
-/// All objects at one version. Never changed once published. A clone costs nothing, and a change copies only the way
+/// All objects at one version. Never changed while somebody looks at it. A clone costs nothing, and a change copies only the way
 /// to what it changes: two versions share the rest.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct View {
