@@ -2,6 +2,7 @@
 
 mod attachments;
 mod blobs;
+mod company;
 mod container;
 mod converged;
 mod events;
@@ -81,6 +82,7 @@ pub(crate) struct ControlService {
     surroundings: Surroundings,
     streams: Arc<Streams>,
     writing: Arc<tokio::sync::Mutex<writing::Writing>>,
+    company: company::Company,
     /// Something was submitted, and nobody waits for what becomes of it.
     left: Arc<tokio::sync::Notify>,
     /// Taken after `writing` by calls that give out addresses or ports.
@@ -109,6 +111,7 @@ impl ControlService {
             surroundings,
             streams,
             writing: Arc::default(),
+            company: company::Company::default(),
             left: Arc::default(),
             giving: Turn::default(),
             stop,

@@ -66,7 +66,8 @@ impl Drop for Left<'_> {
 struct Round {
     /// The stored state with what they want, as far as it is `foreseen`. Its version is that of the stored one: which one theirs will have is not
     /// known yet, so that nobody may change what another of them has changed.
-    view: View,
+    /// Gone when it is submitted: the store would have to copy whatever it changes of what is looked at.
+    view: Option<View>,
     /// So many of the transaction's actions. Those of whoever is the last are never needed.
     foreseen: usize,
     transaction: StoreTransaction,
@@ -113,7 +114,7 @@ impl ControlService {
         gives: bool,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        let request_id = request::next_change();
+        let (request_id, _writer) = (request::next_change(), self.company.enter());
         let mut decide = |view: &View| {
             if let Some(answer) = view.answer(&request_id).and_then(request::read) {
                 tracing::info!(request_id, "the request came again: it has been carried out");
@@ -160,8 +161,10 @@ impl ControlService {
                     result
                 }
             };
+            let gathered = self.company.gather(1 + round.transaction.also.len(), self.surroundings.clock.as_ref());
             // Who waits for the lock now is in the round before this call has it again.
             drop(writing);
+            gathered.await;
             match self.outcome(&members).await {
                 Ok(version) => {
                     tracing::debug!(version, "committed");
@@ -204,8 +207,9 @@ impl ControlService {
         gives: bool,
         turn: Option<OwnedMutexGuard<()>>,
     ) -> Result<(&'a mut Round, Arc<Members>), Error> {
-        let members = writing.round.as_ref().and_then(|round| round.members.upgrade());
         // One that was submitted, by a call that has ended since, takes nobody else.
+        let open = writing.round.as_ref().filter(|round| round.view.is_some());
+        let members = open.and_then(|round| round.members.upgrade());
         let members = members.filter(|members| writing.unsettled.is_none() && (!gives || members.gives));
         let (members, view) = match members {
             Some(members) => (members, self.store.view()),
@@ -227,7 +231,7 @@ impl ControlService {
             }
         };
         let round = writing.round.get_or_insert_with(|| Round {
-            view: View::clone(&view),
+            view: Some(View::clone(&view)),
             foreseen: 0,
             transaction: StoreTransaction::default(),
             bytes: 0,
@@ -252,12 +256,16 @@ impl ControlService {
     /// known what has become of the round.
     async fn commit(&self, writing: &mut Writing) -> Option<OwnedMutexGuard<()>> {
         let members = writing.round.as_ref()?.members.upgrade();
-        if let (Some(members), Some(round)) = (members, &writing.round) {
+        if let (Some(members), Some(round)) = (members, &mut writing.round) {
+            round.view = None;
             let turn = members.turn.lock().unwrap_or_else(PoisonError::into_inner).take();
             writing.turn = turn.or(writing.turn.take());
             let transaction = round.transaction.clone();
             // Where this call ends here, the others of the round submit it again, and it counts once.
+            let begun = self.surroundings.clock.instant();
             let outcome = self.submit(&mut writing.unsettled, transaction).await;
+            let now = self.surroundings.clock.instant();
+            self.company.committed(now.saturating_duration_since(begun), now);
             // Nobody else writes an outcome: whoever does holds the lock.
             let _ = members.outcome.set(outcome);
         }
@@ -336,9 +344,10 @@ impl Round {
     /// On which the next one decides.
     fn view(&mut self, now_ns: i64) -> &View {
         let actions = &self.transaction.actions;
-        self.view.foresee(actions.get(self.foreseen..).unwrap_or_default(), now_ns);
+        let view = self.view.get_or_insert_default();
+        view.foresee(actions.get(self.foreseen..).unwrap_or_default(), now_ns);
         self.foreseen = actions.len();
-        &self.view
+        view
     }
 
     fn add(&mut self, actions: Vec<StoreAction>, done: RequestDone) {
