@@ -42,6 +42,7 @@ pub(super) struct Log {
     agreed: Agreed,
     /// Up to which entry the snapshot on the disk reaches, if there is one.
     snapshot: Option<watch::Receiver<Option<LogId<RaftId>>>>,
+    appended: watch::Sender<Option<LogId<RaftId>>>,
 }
 
 /// What the file's records come to.
@@ -69,12 +70,18 @@ impl Log {
             room,
             agreed,
             snapshot: None,
+            appended: watch::Sender::default(),
         })
     }
 
     /// The same, which keeps its entries until they are in the snapshot.
     pub(super) fn behind(self, snapshot: &SnapshotFile) -> Self {
         Self { snapshot: Some(snapshot.reaches()), ..self }
+    }
+
+    /// Signals the last entry of all that are appended from now on, once they are on the disk.
+    pub(super) fn appended(&self) -> watch::Receiver<Option<LogId<RaftId>>> {
+        self.appended.subscribe()
     }
 
     /// Nothing was ever written: this member has not been part of a swarm yet.
@@ -310,6 +317,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         let entries: Vec<_> = entries.into_iter().collect();
         match self.write(Record::Append(entries)).await {
             Ok(()) => {
+                self.appended.send_replace(self.last_log_id());
                 callback.log_io_completed(Ok(()));
                 Ok(())
             }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use openraft::LogId;
 use openraft::error::{
     InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable,
 };
@@ -14,6 +15,7 @@ use openraft::raft::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -28,6 +30,9 @@ use crate::wire::Peers;
 
 /// Largest raft message: a snapshot's part or a batch of entries, encoded.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// So long the news that an entry is committed waits for another entry to take it along.
+const LINGER: Duration = Duration::from_millis(2);
 
 /// When each member was last heard of, and who does not answer.
 #[derive(Debug, Clone)]
@@ -113,12 +118,13 @@ impl Heard {
 pub(super) struct Network {
     peers: Arc<Peers>,
     heard: Heard,
+    appended: watch::Receiver<Option<LogId<RaftId>>>,
 }
 
 impl Network {
-    /// Over the connections in `peers`; answers are noted in `heard`.
-    pub(super) fn new(peers: Arc<Peers>, heard: Heard) -> Self {
-        Self { peers, heard }
+    /// Over the connections in `peers`; answers are noted in `heard`. The own log says what is `appended` to it.
+    pub(super) fn new(peers: Arc<Peers>, heard: Heard, appended: watch::Receiver<Option<LogId<RaftId>>>) -> Self {
+        Self { peers, heard, appended }
     }
 }
 
@@ -126,7 +132,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
-        Connection { peers: self.peers.clone(), heard: self.heard.clone(), target, addr: node.addr.clone() }
+        let Self { peers, heard, appended } = self.clone();
+        Connection { peers, heard, target, addr: node.addr.clone(), appended, has_delivered: false }
     }
 }
 
@@ -137,7 +144,14 @@ pub(super) struct Connection {
     heard: Heard,
     target: RaftId,
     addr: String,
+    appended: watch::Receiver<Option<LogId<RaftId>>>,
+    /// The last message had entries, and the member has taken them.
+    has_delivered: bool,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the next entry takes its place")]
+struct Overtaken;
 
 enum Method {
     Append,
@@ -219,6 +233,16 @@ impl Connection {
         })
     }
 
+    /// Whether a message is better left out. After each entry openraft tells a member that it is committed, and sends no other
+    /// until that is answered; but the next entry tells so, too.
+    async fn is_overtaken(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
+        if !std::mem::take(&mut self.has_delivered) || !rpc.entries.is_empty() {
+            return false;
+        }
+        let next = self.appended.wait_for(|last| *last > rpc.prev_log_id);
+        self.heard.clock.limit(LINGER, next).await.is_ok_and(|next| next.is_ok())
+    }
+
     /// Asks whether the member would vote for this one.
     pub(super) async fn pre_vote(&self, question: PreVote, limit: Duration) -> Answer {
         let Ok(payload) = serde_json::to_vec(&question) else { return Answer::Silent };
@@ -253,9 +277,15 @@ impl RaftNetwork<TypeConfig> for Connection {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>> {
+        if self.is_overtaken(&rpc).await {
+            // To raft it is lost, as any message may be.
+            return Err(NetworkError::new(&Overtaken).into());
+        }
         // A heartbeat's limit is its interval; entries may need longer than that, on the wire and on the disk.
         let limit = if rpc.entries.is_empty() { option.hard_ttl() } else { option.hard_ttl() * 10 };
-        self.call(Method::Append, &rpc, rpc.entries.len(), limit).await
+        let answer = self.call(Method::Append, &rpc, rpc.entries.len(), limit).await;
+        self.has_delivered = !rpc.entries.is_empty() && matches!(answer, Ok(AppendEntriesResponse::Success));
+        answer
     }
 
     async fn install_snapshot(
@@ -277,8 +307,14 @@ impl RaftNetwork<TypeConfig> for Connection {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt;
+    use openraft::{CommittedLeaderId, Vote};
+
     use super::*;
-    use crate::surroundings::SystemClock;
+    use crate::surroundings::{HandClock, SystemClock};
+    use crate::wire::WireError;
 
     #[test]
     fn a_manager_with_other_time_limits_is_named_once() {
@@ -302,5 +338,28 @@ mod tests {
             assert!(matches!(failure::<RaftError<RaftId>>(&refusal), RPCError::Unreachable(_)), "{refusal}");
         }
         assert!(matches!(failure::<RaftError<RaftId>>(&Status::deadline_exceeded("late")), RPCError::Network(_)));
+    }
+
+    #[tokio::test]
+    async fn only_the_news_of_a_commit_waits_for_the_next_entry_and_not_for_long() {
+        let id = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
+        let (clock, appended) = (Arc::new(HandClock::at(0)), watch::Sender::new(id(5)));
+        let peers = Arc::new(Peers::over(|addr| Err(WireError::Address(addr.to_owned()))));
+        let mut network = Network::new(peers, Heard::new(clock.clone(), Timing::default()), appended.subscribe());
+        let mut connection = network.new_client(2, &Node::default()).await;
+        let news =
+            AppendEntriesRequest { vote: Vote::default(), prev_log_id: id(5), entries: vec![], leader_commit: id(5) };
+        assert_eq!(connection.is_overtaken(&news).now_or_never(), Some(false), "a heartbeat, or a reader's question");
+        for is_followed in [false, true] {
+            connection.has_delivered = true;
+            let mut waiting = pin!(connection.is_overtaken(&news));
+            assert_eq!(waiting.as_mut().now_or_never(), None);
+            match is_followed {
+                true => _ = appended.send_replace(id(6)),
+                false => clock.advance(LINGER),
+            }
+            assert_eq!(waiting.now_or_never(), Some(is_followed));
+        }
+        assert_eq!(connection.is_overtaken(&news).now_or_never(), Some(false), "never twice in a row");
     }
 }

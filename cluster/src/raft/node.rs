@@ -142,7 +142,7 @@ impl RaftNode {
         let machine = Machine::new(snapshot, &path, room.clone(), agreed)?;
         let (views, kept) = (machine.watch(), machine.snapshots());
         let heard = Heard::new(clock.clone(), settings.timing);
-        let network = Network::new(settings.peers.clone(), heard.clone());
+        let network = Network::new(settings.peers.clone(), heard.clone(), log.appended());
         let config = Arc::new(config(&settings)?);
         let raft = Raft::new(id, config, network.clone(), log.clone(), machine).await;
         let raft = raft.map_err(|error| RaftError::Core(error.to_string()))?;
