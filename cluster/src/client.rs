@@ -99,18 +99,23 @@ impl Client {
     /// # Errors
     /// [`ClientError::NotRunning`] where no agent listens, the others where one should and cannot be reached.
     pub async fn connect(socket: &Path) -> Result<Self, ClientError> {
-        // A first connection of its own tells apart what tonic reports as one.
-        match UnixStream::connect(socket).await {
-            Ok(_) => {}
+        // The first connection is made here, which tells apart what tonic reports as one.
+        let mut first = match UnixStream::connect(socket).await {
+            Ok(stream) => Some(stream),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
                 return Err(ClientError::NotRunning);
             }
             Err(source) => return Err(ClientError::Connect { path: socket.to_owned(), source }),
-        }
+        };
         let path = socket.to_owned();
         let connector = tower::service_fn(move |_: Uri| {
-            let path = path.clone();
-            async move { UnixStream::connect(path).await.map(TokioIo::new) }
+            let (first, path) = (first.take(), path.clone());
+            async move {
+                match first {
+                    Some(stream) => Ok(TokioIo::new(stream)),
+                    None => UnixStream::connect(path).await.map(TokioIo::new),
+                }
+            }
         });
         let endpoint = Endpoint::from_static("http://agent");
         let channel = endpoint.connect_with_connector(connector).await.map_err(ClientError::Transport)?;

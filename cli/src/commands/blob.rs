@@ -99,7 +99,7 @@ fn read(kind: BlobKind, file: &str) -> Result<Data> {
 }
 
 fn create(node: &Node, kind: BlobKind, spec: &BlobSpec) -> Result<i32> {
-    let id = context::block_on(async { Ok(node.engine().swarm().await?.create_blob(kind, spec).await?) })?;
+    let id = context::block_on_here(async { Ok(node.engine().swarm().await?.create_blob(kind, spec).await?) })?;
     output::line(id)?;
     Ok(0)
 }
@@ -123,7 +123,7 @@ fn change(
 }
 
 fn history(node: &Node, kind: BlobKind, name: &str, format: Option<&str>, quiet: bool) -> Result<i32> {
-    let versions = context::block_on(async { Ok(node.engine().swarm().await?.blob_history(kind, name).await?) })?;
+    let versions = context::block_on_here(async { Ok(node.engine().swarm().await?.blob_history(kind, name).await?) })?;
     let now = jiff::Timestamp::now();
     let row = |used: &UsedVersion| {
         json!({
@@ -145,7 +145,7 @@ pub(super) fn object(node: &Node, kind: BlobKind, name: &str) -> Result<Value> {
 }
 
 fn find(node: &Node, kind: BlobKind, name: &str) -> Result<Blob> {
-    context::block_on(async { Ok(node.engine().swarm().await?.blob(kind, name).await?) })
+    context::block_on_here(async { Ok(node.engine().swarm().await?.blob(kind, name).await?) })
 }
 
 fn inspect(node: &Node, kind: BlobKind, names: &[String], format: Option<&str>, pretty: bool) -> Result<i32> {
@@ -188,7 +188,7 @@ fn page(kind: BlobKind, blob: &Blob) -> String {
 fn list(node: &Node, kind: BlobKind, args: &ListFlags) -> Result<i32> {
     let request = ListBlobs { filters: filter::all(&args.filter) };
     request.check()?;
-    let blobs = context::block_on(async { Ok(node.engine().swarm().await?.list_blobs(kind, &request).await?) })?;
+    let blobs = context::block_on_here(async { Ok(node.engine().swarm().await?.list_blobs(kind, &request).await?) })?;
     let [id, name, created, updated] =
         [("ID", "ID"), ("NAME", "Name"), ("CREATED", "CreatedAt"), ("UPDATED", "UpdatedAt")];
     let columns = match kind {

@@ -186,7 +186,7 @@ fn update(node: &Node, args: &Update) -> Result<i32> {
         labels_removed: args.label_rm.clone(),
     };
     change.check()?;
-    context::block_on(async { Ok(node.engine().swarm().await?.change_node(&args.node, &change).await?) })?;
+    context::block_on_here(async { Ok(node.engine().swarm().await?.change_node(&args.node, &change).await?) })?;
     output::line(&args.node)?;
     Ok(0)
 }

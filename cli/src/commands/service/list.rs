@@ -20,7 +20,7 @@ const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListServices { filters: filter::all(&args.list.filter) };
     request.check()?;
-    let found = context::block_on(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
+    let found = context::block_on_here(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
     print(&found, &args.list)
 }
 

@@ -14,7 +14,7 @@ use crate::parse::filter;
 
 /// `stack ls`
 pub(super) fn stacks(node: &Node, args: &Flags) -> Result<i32> {
-    let found = context::block_on(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
+    let found = context::block_on_here(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
     let row = |stack: &stacks::Stack| json!({ "Name": stack.name, "Services": stack.services.to_string() });
     let rows = found.iter().map(row).collect();
     let list = List { columns: &[("NAME", "Name"), ("SERVICES", "Services")], more: &[], rows };
@@ -28,7 +28,7 @@ pub(super) fn services(node: &Node, args: &Services) -> Result<i32> {
     filters.add("label", format!("{NAMESPACE}={}", args.stack));
     let request = ListServices { filters };
     request.check()?;
-    let found = context::block_on(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
+    let found = context::block_on_here(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
     if found.is_empty() {
         eprintln!("Nothing found in stack: {}", args.stack);
         return Ok(0);

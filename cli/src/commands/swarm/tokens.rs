@@ -49,7 +49,7 @@ fn show(node: &Node, args: &JoinToken) -> Result<i32> {
 }
 
 fn list(node: &Node, args: &ListTokens) -> Result<i32> {
-    let tokens = context::block_on(async { Ok(node.engine().swarm().await?.limited_tokens().await?) })?;
+    let tokens = context::block_on_here(async { Ok(node.engine().swarm().await?.limited_tokens().await?) })?;
     let list = List {
         columns: &[("ID", "ID"), ("ROLE", "Role"), ("EXPIRES", "Expires"), ("USES LEFT", "UsesLeft")],
         more: &[("TOKEN", "Token")],
