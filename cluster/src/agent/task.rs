@@ -79,6 +79,8 @@ pub(super) struct TaskManager {
     /// The versions that the running container has of them; `None` where that is not known.
     given: Option<Vec<u64>>,
     retry: Duration,
+    /// This agent has had its container started.
+    was_started: bool,
     /// Its container has what can be changed of it, as the managers want it.
     adjusted: bool,
     /// It is being stopped because no leader answered. That is carried through, whoever answers meanwhile: a container that
@@ -108,6 +110,7 @@ impl TaskManager {
             blobs,
             given: None,
             retry: RETRY_MIN,
+            was_started: false,
             adjusted: false,
             is_let_go: false,
             leased: None,
@@ -277,8 +280,8 @@ impl TaskManager {
         tracing::info!(state = ?state, err = status.err, "task");
         self.retry = RETRY_MIN;
         self.task.status = status.clone();
-        // The states before are cheap to go through again.
-        if state >= TaskState::Starting {
+        // The states before are cheap to go through again, and its container shows whether it was started.
+        if state > TaskState::Starting {
             self.shared.disk.put_task(&self.task);
         }
         self.shared.reporter.report(&self.task.id, status);
@@ -315,7 +318,9 @@ impl TaskManager {
         let lease = self.lease_left().map(|_| self.shared.lease.left_without_agent());
         let span = tracing::info_span!(target: TRACED, "start", error = Empty);
         let outcome = traced(span, self.controller.start(&blobs, lease)).await;
-        self.shared.clock.sleep(BREATH).await;
+        if std::mem::replace(&mut self.was_started, true) {
+            self.shared.clock.sleep(BREATH).await;
+        }
         self.after(outcome, observed).await
     }
 

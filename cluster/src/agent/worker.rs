@@ -252,7 +252,11 @@ impl Worker {
         for (id, managed) in &self.managed {
             let wanted = tasks.get(id).map_or(Wanted::Removed, |task| Wanted::Assigned(task.clone()));
             managed.wanted.send_if_modified(|present| {
-                let differs = *present != wanted;
+                // What is shared is equal without a look into it.
+                let differs = match (&*present, &wanted) {
+                    (Wanted::Assigned(old), Wanted::Assigned(new)) if Arc::ptr_eq(old, new) => false,
+                    _ => *present != wanted,
+                };
                 *present = wanted;
                 differs
             });
