@@ -3,6 +3,7 @@
 //! Called for volumes that are elsewhere, in whichever mount namespace the calling thread has.
 
 use std::fs;
+use std::os::fd::AsFd;
 use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -10,6 +11,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use super::error::{KernelError, Result};
 use super::mounts::{mount_error, mount_points, mounts_below, remount};
+use super::sys;
 
 /// Gives the calling thread mounts and a working directory of its own: they end with it.
 pub(crate) fn set_apart() -> nix::Result<()> {
@@ -45,6 +47,12 @@ pub(crate) fn unmount(path: &Path) -> Result<()> {
             }
         }
     }
+}
+
+/// Has ext4 spread the directories that are made in this one over the disk. Side by side, all their files take inodes from one group,
+/// in which each new one is looked for past all that were freed lately. Other file systems refuse it, and need it not.
+pub(crate) fn spread_directories(directory: &Path) {
+    fs::File::open(directory).and_then(|directory| sys::mark_as_top(directory.as_fd())).ok();
 }
 
 /// Removes a directory that another program worked in, with what that may have left mounted there.

@@ -308,6 +308,7 @@ fn check_mount(mount: &MountSpec) -> Result<()> {
 
 /// Makes a container's directory, and takes its lock.
 fn claim(paths: &ContainerPaths) -> Result<FileLock> {
+    paths.directory.parent().into_iter().for_each(crate::kernel::filesystem::spread_directories);
     loop {
         files::make_directory(&paths.directory)?;
         match FileLock::exclusive(&paths.lock()) {

@@ -81,7 +81,8 @@ impl Hierarchy {
     }
 }
 
-/// Set before this process goes on in a cgroup namespace of its own, from which it would not find them as they are.
+/// Set before this process goes on in a cgroup namespace of its own, from which it would not find them as they are, and by a shim,
+/// which would look for them again and again.
 pub(super) static REMEMBERED: OnceLock<Vec<Hierarchy>> = OnceLock::new();
 
 /// All hierarchies of this host; for an ordinary user, what of them is his: often nothing. It may move his process to where he

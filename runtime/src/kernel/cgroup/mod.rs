@@ -517,6 +517,9 @@ impl Paths {
 ///
 /// Where that cannot be done, it stays: whatever else is to be done there will say why.
 pub(crate) fn leave_callers(parent: &str, others: &[i32]) {
+    if let Ok(found) = hierarchies() {
+        discover::REMEMBERED.get_or_init(|| found);
+    }
     let moved = Paths::find(&CgroupPath { parent: parent.to_owned(), name: SHIMS.to_owned() }).and_then(|shims| {
         let handles = shims.join_handles().or_else(|_| {
             shims.complete()?;

@@ -326,6 +326,20 @@ pub(crate) fn users_of(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(own(users as i32))
 }
 
+/// Says that the directories in this one have nothing to do with each other: `FS_TOPDIR_FL` of ioctl_iflags(2).
+pub(crate) fn mark_as_top(directory: BorrowedFd<'_>) -> io::Result<()> {
+    const TOP: libc::c_int = 0x0002_0000;
+    let mut flags: libc::c_int = 0;
+    // SAFETY: the call writes one int, whatever its number says, which outlives it.
+    check(unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) }.into())?;
+    if flags & TOP == 0 {
+        flags |= TOP;
+        // SAFETY: the call reads one int, which outlives it.
+        check(unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) }.into())?;
+    }
+    Ok(())
+}
+
 /// setdomainname(2): the NIS domain name of this process' UTS namespace.
 pub(crate) fn set_domainname(name: &str) -> io::Result<()> {
     // SAFETY: the name outlives the call, and its length is its own.
