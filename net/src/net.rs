@@ -31,7 +31,7 @@ use crate::netlink::Protocol;
 use crate::netlink::route;
 use crate::netns::outside_of_event_loops;
 use crate::nft::foreign;
-use crate::node::Applied;
+use crate::node::{Applied, Cutter};
 use crate::results::{Backend, Sandbox};
 use crate::state::{self, SandboxRecord, State};
 use crate::store::{NetworkDefinition, NetworkStore};
@@ -53,6 +53,7 @@ pub struct Net {
     pub(crate) uplink: Option<Uplink>,
     /// What the swarm's agent has applied last. Other processes change containers only.
     pub(crate) applied: Arc<Mutex<Option<Applied>>>,
+    pub(crate) cutter: Arc<Cutter>,
     records: Arc<Cache<SandboxRecord>>,
     /// What their files are called.
     record_names: Arc<Cache<Vec<String>>>,
@@ -77,6 +78,7 @@ impl Net {
             chosen_balancer: None,
             uplink,
             applied: Arc::default(),
+            cutter: Arc::default(),
             records: Arc::default(),
             record_names: Arc::default(),
             listed: Arc::default(),

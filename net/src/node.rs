@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+pub(crate) use connections::Cutter;
 use connections::{Stale, has_new_rules};
 pub(crate) use excerpt::Excerpt;
 use names::Names;
@@ -143,6 +144,7 @@ impl Net {
             let needs_ipv6 = |network: &OverlayIntent| network.ingress && network.ipv6_subnet.is_some();
             self.networks.gateway_bridge(sysctl::has_ipv6() && wanted.networks.iter().any(needs_ipv6))?;
         }
+        self.cutter.spare(&wanted);
         let whole = self.whole_since(&wanted);
         let lock = self.paths.hold()?;
         let before = self.node()?;
@@ -165,7 +167,7 @@ impl Net {
         *self.applied() = Some(Applied { state, record, asked, ..applied });
         drop(lock);
         if let Some(stale) = stale {
-            stale.forget(&mut linux);
+            self.cutter.forget(stale, &self.paths, &mut linux);
         }
         firewalld::let_through(&bridges);
         Ok(NodeReport { messages: linux.sent(), ..report })

@@ -19,6 +19,11 @@ const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+/// `TCP_CONNTRACK_TIME_WAIT`.
+const TIME_WAIT: u8 = 7;
 const CTA_FILTER: u16 = 25;
 const CTA_FILTER_ORIG_FLAGS: u16 = 1;
 const CTA_FILTER_REPLY_FLAGS: u16 = 2;
@@ -72,7 +77,8 @@ pub(crate) fn forget(
     let mut stale = Vec::new();
     // A busy machine tracks half a million of them.
     socket.scan(answered_by.map_or_else(|| message(IPCTNL_MSG_CT_GET, AF_UNSPEC), only), |payload| {
-        if parse(Attributes::after(payload, HEADER)).is_some_and(|it| is_stale(&it)) {
+        let attributes = Attributes::after(payload, HEADER);
+        if !has_ended(attributes) && parse(attributes).is_some_and(|it| is_stale(&it)) {
             stale.push(payload.to_vec());
         }
     })?;
@@ -126,6 +132,12 @@ fn address(tuple: Attributes<'_>, ipv4: u16, ipv6: u16) -> Option<IpAddr> {
     addresses.get(ipv4).and_then(|address| address.ipv4()).map(IpAddr::from).or_else(ipv6)
 }
 
+/// Whether both sides have closed it, as they have nearly all of a busy server's. Whoever takes its ports again begins another.
+fn has_ended(attributes: Attributes<'_>) -> bool {
+    let tcp = attributes.get(CTA_PROTOINFO).and_then(|info| info.nested().get(CTA_PROTOINFO_TCP));
+    tcp.and_then(|tcp| tcp.nested().get(CTA_PROTOINFO_TCP_STATE)).is_some_and(|state| state.payload == [TIME_WAIT])
+}
+
 fn parse(attributes: Attributes<'_>) -> Option<Connection> {
     let original = attributes.get(CTA_TUPLE_ORIG)?.nested();
     let reply = attributes.get(CTA_TUPLE_REPLY)?.nested();
@@ -147,8 +159,10 @@ mod tests {
     use super::*;
     use crate::netlink::wire::HEADER_LENGTH;
 
+    const ESTABLISHED: u8 = 3;
+
     /// Somebody's connection to port 80 of 10.0.0.2, which 10.0.0.7 answers.
-    fn connection() -> Vec<u8> {
+    fn connection(state: u8) -> Vec<u8> {
         let mut message = message(0, AF_INET);
         for (kind, from, to) in
             [(CTA_TUPLE_ORIG, [10_u8, 0, 0, 1], [10_u8, 0, 0, 2]), (CTA_TUPLE_REPLY, [10, 0, 0, 7], [10, 0, 0, 1])]
@@ -165,6 +179,9 @@ mod tests {
             });
         }
         message.u32_be(CTA_STATUS, SEEN_REPLY);
+        message.nest(CTA_PROTOINFO, |info| {
+            info.nest(CTA_PROTOINFO_TCP, |tcp| tcp.bytes(CTA_PROTOINFO_TCP_STATE, &[state]));
+        });
         message.finish(1).split_off(HEADER_LENGTH)
     }
 
@@ -177,11 +194,16 @@ mod tests {
             answered_by: Ipv4Addr::new(10, 0, 0, 7).into(),
             is_answered: true,
         };
-        assert_eq!(parse(Attributes::after(&connection(), HEADER)), Some(expected));
+        assert_eq!(parse(Attributes::after(&connection(ESTABLISHED), HEADER)), Some(expected));
+        let ended = [ESTABLISHED, TIME_WAIT].map(|state| has_ended(Attributes::after(&connection(state), HEADER)));
+        assert_eq!(ended, [false, true]);
     }
 
     #[test]
     fn hostile_connections_are_read_or_passed_over() {
-        crate::hostile::each(&[connection()], |payload| _ = parse(Attributes::after(payload, HEADER)));
+        crate::hostile::each(&[connection(ESTABLISHED)], |payload| {
+            let attributes = Attributes::after(payload, HEADER);
+            _ = (parse(attributes), has_ended(attributes));
+        });
     }
 }

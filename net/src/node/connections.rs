@@ -2,13 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
 
 use skep_common::PortProtocol;
 
 use crate::balance::is_for_rules;
 use crate::diff::Op;
+use crate::files::NetPaths;
 use crate::ids::NetworkId;
-use crate::intent::{OverlayEndpoint, OverlayIntent};
+use crate::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
 use crate::linux::Linux;
 use crate::model::{Layer, Place};
 use crate::net::forget_untranslated;
@@ -28,6 +31,7 @@ pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
 
 /// Connections that may lead nowhere after a change. A busy machine tracks half a million, and the kernel looks through all of them
 /// for a tenth of a second: so this is kept until nobody waits for it who starts or ends a container.
+#[derive(Clone)]
 pub(super) struct Stale {
     state: State,
     /// All backends that have gone or get nothing new since the last time, if that is known.
@@ -40,6 +44,14 @@ impl Stale {
     pub(super) fn new(state: &State, lost: Option<Vec<OverlayEndpoint>>, is_changed: impl Fn(&Place) -> bool) -> Self {
         let balancers = state.node.iter().flat_map(|node| &node.intent.networks).map(plan::balancer_place);
         Self { state: state.clone(), lost, changed: balancers.chain([Place::Host]).filter(is_changed).collect() }
+    }
+
+    /// Takes out those of backends that are known to have gone: no task is stopped on the word that they are forgotten.
+    fn take_gone(&mut self) -> Option<Self> {
+        let intent = &self.state.node.as_ref()?.intent;
+        let gone: Vec<_> = self.lost.as_mut()?.extract_if(.., |lost| !is_there(intent, lost)).collect();
+        let changed = self.changed.iter().filter(|place| **place != Place::Host).cloned().collect();
+        (!gone.is_empty()).then(|| Self { state: self.state.clone(), lost: Some(gone), changed })
     }
 
     /// Has the kernel forget those that do.
@@ -55,6 +67,54 @@ impl Stale {
             forget_senders(&self.state, node, &udp, linux);
         }
     }
+}
+
+/// The connections of backends that are gone are cut while the next change is made, by one thread at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Cutter(Mutex<Option<Cut>>);
+
+/// Whose connections are being cut, and by whom.
+type Cut = (Vec<OverlayEndpoint>, JoinHandle<()>);
+
+impl Cutter {
+    /// Has the kernel forget what is stale. What somebody waits for is done when this returns.
+    pub(super) fn forget(&self, mut stale: Stale, paths: &NetPaths, linux: &mut Linux) {
+        let gone = stale.take_gone();
+        stale.forget(linux);
+        let Some(gone) = gone else { return };
+        let mut cut = self.wait_if(|_| true);
+        let (paths, copy) = (paths.clone(), gone.clone());
+        match thread::Builder::new().name("skep-cut".to_owned()).spawn(move || copy.forget(&mut Linux::new(&paths))) {
+            Ok(thread) => *cut = Some((gone.lost.unwrap_or_default(), thread)),
+            Err(_) => gone.forget(linux),
+        }
+    }
+
+    /// Returns when no connection will be cut that somebody makes to a backend of this intent.
+    pub(super) fn spare(&self, intent: &NodeIntent) {
+        drop(self.wait_if(|gone| gone.iter().any(|gone| is_there(intent, gone))));
+    }
+
+    fn wait_if(&self, matters: impl FnOnce(&[OverlayEndpoint]) -> bool) -> MutexGuard<'_, Option<Cut>> {
+        let mut cut = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if cut.take_if(|(gone, _)| matters(gone)).is_some_and(|(_, thread)| thread.join().is_err()) {
+            tracing::warn!("connections to backends that are gone may hang");
+        }
+        cut
+    }
+}
+
+/// Whether somebody answers at an endpoint's address.
+fn is_there(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> bool {
+    intent.endpoint(&endpoint.network, endpoint.address).is_some_and(OverlayEndpoint::is_there)
+}
+
+/// Whether a backend that is lost may have connections that must not go on. Of one that is still there, those are the ones over UDP,
+/// and the mesh takes that at published ports only.
+fn may_have_stale(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEndpoint) -> bool {
+    let service = lost.service.as_ref().and_then(|id| intent.service(&network.id, id));
+    let has_udp = service.is_none_or(|service| service.ports.iter().any(|port| port.protocol == PortProtocol::Udp));
+    lost.network == network.id && (!network.ingress || has_udp || !is_there(intent, lost))
 }
 
 /// Whom the host itself leads over UDP, by one of these ports, to a task of this node that gets nothing new: he goes on to
@@ -99,12 +159,13 @@ fn forget_lost_backends(
         network.lb_address.is_some() && is_ours(network) && changed.contains(&plan::balancer_place(network))
     };
     for network in node.intent.networks.iter().filter(balanced) {
-        let here = |lost: &[OverlayEndpoint]| -> Vec<Ipv4Addr> {
-            lost.iter().filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.address).collect()
+        let here = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
+            lost.iter().filter(|lost| may_have_stale(&node.intent, network, lost)).map(|lost| lost.address).collect()
         };
-        let only = match lost.map(here).as_deref() {
-            Some([]) => continue,
-            Some([only]) if network.ipv6_subnet.is_none() => Some(*only),
+        let lost = lost.map(here);
+        let only = match &lost {
+            Some(lost) if lost.is_empty() => continue,
+            Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => lost.first().copied(),
             _ => None,
         };
         let present = node.intent.endpoints_on(&network.id).iter().filter(|endpoint| endpoint.is_there());
@@ -119,6 +180,7 @@ fn forget_lost_backends(
             let Some(backend) = backend else { return false };
             connection.answered_by != connection.destination
                 && network.subnet_of(backend).is_some()
+                && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
                 && present.get(&backend).is_none_or(|serves| !serves && connection.is_movable())
         });
     }
