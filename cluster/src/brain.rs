@@ -2,7 +2,7 @@
 //!
 //! A [`Brain`] decides from a [`View`] and a time, and does nothing else. [`run_brain`] does the rest: it waits for a
 //! commit (or for the time that the brain named), lets commits settle, asks the brain, and proposes what it answers. The
-//! first commits after a pause are answered at once: somebody waits for them.
+//! first commits after a pause, or after a change of a service, are answered at once: somebody waits for them.
 //! After a conflict it asks again with the newest view, so a brain never has to know that others write too.
 //!
 //! A brain may remember at what it need not look again before something changes there ([`crate::store::Reader`]).
@@ -18,7 +18,7 @@ use tracing::Instrument;
 
 use crate::api::{self, Object, StoreAction, StoreTransaction, object, store_action};
 use crate::error::chain;
-use crate::store::{Packed, ProposeError, Store, TRANSACTION_ACTIONS_MAX, Turn, View, packed};
+use crate::store::{Packed, ProposeError, Store, TRANSACTION_ACTIONS_MAX, Turn, Urgency, View, packed};
 use crate::surroundings::{Clock, Surroundings};
 
 /// A clock that gains so much between two decisions was set.
@@ -81,7 +81,7 @@ pub(crate) struct Pace {
     pub debounce: Duration,
     /// Decide at the latest so long after the first commit.
     pub debounce_max: Duration,
-    /// So many changes after a pause are decided without waiting for others.
+    /// So many changes after a pause, or a change of a service, are decided without waiting for others.
     pub at_once: usize,
     /// What counts as a pause.
     pub pause: Duration,
@@ -127,7 +127,7 @@ async fn turn(
     let mut watch = store.watch();
     let mut last = (clock.instant(), clock.now_ns());
     let mut pack = TRANSACTION_ACTIONS_MAX;
-    let mut at_once = pace.at_once;
+    let (mut at_once, mut urgency) = (pace.at_once, Urgency::default());
     loop {
         let turn = match brain.turn() {
             Some(turn) => Some(turn.clone().lock_owned().await),
@@ -183,24 +183,29 @@ async fn turn(
             changed = watch.changed() => if changed.is_err() { return },
             () = clock.sleep_until(timer.unwrap_or(UNIX_EPOCH)), if timer.is_some() => continue,
         }
-        if clock.instant().saturating_duration_since(quiet_since) >= pace.pause {
+        let is_urgent = urgency.arises(&watch.borrow(), clock.instant());
+        if is_urgent || clock.instant().saturating_duration_since(quiet_since) >= pace.pause {
             at_once = pace.at_once;
         }
-        if at_once > 0 {
-            at_once -= 1;
-        } else if !settle(&mut watch, clock.as_ref(), pace, &cancel).await {
-            return;
-        }
+        at_once = match at_once.checked_sub(1) {
+            Some(left) => left,
+            // Cancel safe: both arms only wait.
+            None => tokio::select! {
+                biased;
+                () = cancel.cancelled() => return,
+                at_once = settle(&mut watch, &mut urgency, clock.as_ref(), pace) => at_once,
+            },
+        };
     }
 }
 
-/// Waits until commits pause; false: stop.
+/// Waits until commits pause, or something is urgent. Returns how many of the next are to be decided on at once.
 async fn settle(
     watch: &mut tokio::sync::watch::Receiver<Arc<View>>,
+    urgency: &mut Urgency,
     clock: &dyn Clock,
     pace: Pace,
-    cancel: &CancellationToken,
-) -> bool {
+) -> usize {
     let latest = clock.instant() + pace.debounce_max;
     loop {
         let quiet = pace.debounce.min(latest.saturating_duration_since(clock.instant()));
@@ -210,9 +215,12 @@ async fn settle(
         };
         tokio::select! {
             biased;
-            () = cancel.cancelled() => return false,
-            () = clock.sleep(quiet) => return true,
-            changed = next => if changed.is_err() { return false },
+            () = clock.sleep(quiet) => return 0,
+            // The caller finds the store gone, too.
+            changed = next => if changed.is_err() { return 0 },
+        }
+        if urgency.arises(&watch.borrow(), clock.instant()) {
+            return pace.at_once;
         }
     }
 }

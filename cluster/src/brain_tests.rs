@@ -245,6 +245,22 @@ async fn the_first_changes_after_a_pause_are_decided_at_once() {
 }
 
 #[tokio::test]
+async fn what_follows_from_a_change_of_a_service_is_decided_at_once() {
+    let world = ByHand::start_with(Pace { at_once: 2, ..Pace::default() }).await;
+    for id in ["a", "b", "c"] {
+        world.add_node(id).await;
+    }
+    let before = world.decisions();
+    let service = crate::model::Service { id: "web".into(), ..Default::default() };
+    world.store.propose(vec![create(service)]).await.unwrap();
+    // Less than commits have to settle.
+    world.pass(10).await;
+    world.add_node("d").await;
+    assert_eq!(world.decisions(), before + 2);
+    world.stop().await;
+}
+
+#[tokio::test]
 async fn what_no_majority_took_is_proposed_again_after_a_pause_and_not_decided_anew() {
     let world = ByHand::start().await;
     world.store.cut_off.store(true, Ordering::SeqCst);

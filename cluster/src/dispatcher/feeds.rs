@@ -39,7 +39,8 @@ impl Shared {
         self.sessions.wake(&Concerned::All);
         let (clock, mut pacing) = (&self.surroundings.clock, Pacing::default());
         while watch.changed().await.is_ok() {
-            clock.sleep(pacing.wait(clock.instant())).await;
+            let wait = pacing.wait(&watch.borrow(), clock.instant());
+            clock.sleep(wait).await;
             let view = watch.borrow_and_update().clone();
             let advanced = self.aside(move || {
                 let concerned = directory.advance(view);

@@ -311,7 +311,8 @@ impl Shared {
         let (clock, mut pacing) = (&self.surroundings.clock, Pacing::default());
         loop {
             self.reports.arrived.notified().await;
-            clock.sleep(pacing.wait(clock.instant())).await;
+            let wait = pacing.wait(&self.store.view(), clock.instant());
+            clock.sleep(wait).await;
             self.reports.flush(self.store.as_ref(), self.surroundings.clock.as_ref()).await;
         }
     }

@@ -8,6 +8,7 @@ mod pack;
 mod reader;
 mod recent;
 mod requests;
+mod urgency;
 mod view;
 
 pub(crate) use happened::{converged, remembered};
@@ -18,6 +19,7 @@ pub(crate) use pack::TRANSACTION_BYTES_MAX;
 pub(crate) use pack::{Packed, TRANSACTION_ACTIONS_MAX, packed};
 pub(crate) use reader::{News, Reader};
 pub(crate) use recent::{Changed, ObjectId, Recent};
+pub(crate) use urgency::Urgency;
 pub(crate) use view::{ApplyError, Table, View};
 
 use std::sync::Arc;

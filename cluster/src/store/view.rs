@@ -74,6 +74,8 @@ pub(crate) struct View {
     clusters: Table<ClusterId, Cluster>,
     nodes: Table<NodeId, Node>,
     services: NamedTable<ServiceId, Service>,
+    /// No part of the state: a manager that has begun with a snapshot does not know it.
+    services_version: u64,
     tasks: Table<TaskId, Task>,
     networks: NamedTable<NetworkId, Network>,
     attachments: Table<AttachmentId, Attachment>,
@@ -119,6 +121,11 @@ impl View {
     /// All services, by id.
     pub(crate) fn services(&self) -> &Table<ServiceId, Service> {
         self.services.all()
+    }
+
+    /// The version in which one of them was last made, changed or removed; 0 if that is not known.
+    pub(super) fn services_version(&self) -> u64 {
+        self.services_version
     }
 
     /// Whether a service's update is paused, and has not come through all the same: what failed once may run by now.
@@ -250,6 +257,9 @@ impl View {
         let (of_tasks, others) = told.partition(happened::is_of_task);
         self.events.note(version, others, EVENTS_MAX);
         self.task_events.note(version, of_tasks, EVENTS_MAX);
+        if changed.iter().any(|id| matches!(id, ObjectId::Service(_))) {
+            self.services_version = version;
+        }
         self.recent.note(version, changed, RECENT_MAX);
         self.requests.remember(transaction, version);
         self.version = version;

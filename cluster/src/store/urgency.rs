@@ -1,0 +1,54 @@
+//! When somebody is likely to wait for what follows from a commit: he has changed a service.
+
+use std::time::{Duration, Instant};
+
+use super::View;
+
+/// Of a flood of such changes, one is urgent in so much time.
+const EACH: Duration = Duration::from_secs(1);
+/// So many in a row are no flood.
+const BURST: u32 = 8;
+
+/// For who collects commits before he acts on them, and should not when somebody waits.
+#[derive(Debug, Default)]
+pub(crate) struct Urgency {
+    seen: u64,
+    /// Until when those before would have lasted at one in [`EACH`].
+    spent_until: Option<Instant>,
+}
+
+impl Urgency {
+    /// Whether something urgent has happened since the last call.
+    pub(crate) fn arises(&mut self, view: &View, now: Instant) -> bool {
+        let is_new = std::mem::replace(&mut self.seen, view.services_version()) != self.seen;
+        let from = self.spent_until.map_or(now, |until| until.max(now));
+        let is_urgent = is_new && from < now + EACH * BURST;
+        if is_urgent {
+            self.spent_until = Some(from + EACH);
+        }
+        is_urgent
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{StoreAction, StoreTransaction};
+    use crate::model::{Service, Task};
+    use crate::store::create;
+
+    #[test]
+    fn a_change_of_a_service_is_urgent_once_and_a_flood_of_them_seldom() {
+        let (mut view, mut urgency, begun) = (View::default(), Urgency::default(), Instant::now());
+        let mut after = |action: StoreAction, now| {
+            let transaction = StoreTransaction { actions: vec![action], ..StoreTransaction::default() };
+            view.apply(&transaction, view.version() + 1).unwrap();
+            urgency.arises(&view, now)
+        };
+        let service = |number: u32| create(Service { id: number.to_string().into(), ..Service::default() });
+        assert!(after(service(0), begun));
+        assert!(!after(create(Task { id: "t".into(), ..Task::default() }), begun));
+        assert_eq!((1..100).filter(|number| after(service(*number), begun)).count(), BURST as usize - 1);
+        assert_eq!((100..200).filter(|number| after(service(*number), begun + EACH)).count(), 1);
+    }
+}
