@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::net::Ipv4Addr;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use skep_net::dns::records;
-use skep_net::{Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent};
+use skep_net::{
+    Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent, in_namespace,
+};
 
 use super::common::{inside, on_a_host};
-use super::{APP, INGRESS, Node, TASKS, Task, apply, intent, leave_quietly, network, wire};
+use super::{APP, INGRESS, Node, TASKS, Task, app, apply, connect, intent, leave_quietly, network, running, wire};
 
 /// An intent for each number: every bit decides one thing.
 fn any(nodes: &[Node; 2], number: u32) -> NodeIntent {
@@ -309,6 +312,46 @@ fn what_others_change_in_our_rules_is_put_back() {
             assert_eq!(nft(&["list", "table", "ip", "skep"]), before, "{damage}");
             assert_eq!(operations(), 0, "{damage}");
         }
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_backend_that_is_back_at_once_keeps_the_connections_that_it_gets() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let client = connect(&nodes[1], 3, &[(APP, app(10))]);
+        let listener = in_namespace(&tasks[1].namespace, || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 99)).unwrap());
+        let listener = listener.unwrap();
+        let apply_here = |tasks: &[Task]| {
+            let wanted = intent(&nodes, &nodes[1], tasks);
+            assert!(nodes[1].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        };
+        for _ in 0..20 {
+            apply_here(&[]);
+            apply_here(&TASKS[1..]);
+            let mut stream = in_namespace(&client.namespace, || TcpStream::connect((app(2), 99)).unwrap()).unwrap();
+            stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            let (mut accepted, _) = listener.accept().unwrap();
+            // Whoever still cuts those of before has time to.
+            std::thread::sleep(Duration::from_millis(50));
+            accepted.write_all(b"x").unwrap();
+            stream.read_exact(&mut [0]).unwrap();
+        }
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn an_address_is_lent_to_whom_the_node_was_told_of() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        apply(&nodes, &TASKS);
+        let is_lent = |node: &Node, last, name| node.run(|net| net.is_lent(&network(APP), app(last), name)).unwrap();
+        assert!(is_lent(&nodes[1], 10, "cli"));
+        assert!(!is_lent(&nodes[1], 10, "next"), "it is still that of who had it before");
+        assert!(!is_lent(&nodes[0], 10, "cli"), "on another node");
+        assert!(!is_lent(&nodes[1], 5, "web.2"), "a task's");
         leave_quietly(&nodes);
     });
 }
