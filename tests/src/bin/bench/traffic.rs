@@ -131,7 +131,6 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
 fn by_hand(node: &Node, other: Ipv4Addr) -> Result<()> {
     node.skep(&["run", "-d", "--name", "plain", "--network", "none", "nginx"]).ok();
     let inside = namespace_of(node, "plain");
-    let tool = |at: &Namespace, line: &str| at.tool(&line.split(' ').collect::<Vec<_>>()).map(drop);
     tool(&node.namespace, &format!("ip link add hand type veth peer name eth0 netns {}", inside.net.display()))?;
     for (at, link, address) in [(&node.namespace, "hand", "10.251.0.1/24"), (&inside, "eth0", "10.251.0.2/24")] {
         tool(at, &format!("ip address add {address} dev {link}"))?;
@@ -253,17 +252,17 @@ fn tunnels(lab: &Lab, rounds: usize) -> Result<()> {
     let (server, address) = container(near)?;
     let (client, _) = container(far)?;
     let plain = (near.namespace.clone(), far.namespace.clone(), Ipv4Addr::new(10, 250, 0, 1));
-    let mut found: [[Vec<f64>; 2]; 2] = Default::default();
+    let (first, second) = (bridged_by_hand(near, far, 1)?, bridged_by_hand(far, near, 2)?);
+    let ways = [plain, (server, client, address), (first, second, Ipv4Addr::new(10, 249, 0, 1))];
+    let mut found: [[Vec<f64>; 2]; 3] = Default::default();
     for _ in 0..rounds {
-        for (way, (server, client, address)) in
-            [plain.clone(), (server.clone(), client.clone(), address)].into_iter().enumerate()
-        {
-            let (rate, latency) = stream(&server, &client, address)?;
+        for (way, (server, client, address)) in ways.iter().enumerate() {
+            let (rate, latency) = stream(server, client, *address)?;
             found[way][0].push(rate);
             found[way][1].push(latency);
         }
     }
-    let [hand, overlay] = found.map(|[rates, latencies]| (median(&rates), median(&latencies)));
+    let [hand, overlay, bridged] = found.map(|[rates, latencies]| (median(&rates), median(&latencies)));
     println!(
         "overlay: {:.0} MB/s ({:.2} of a VXLAN made by hand, ≥0.97), {:.1} µs there and back ({:.2}, ≤1.05)",
         overlay.0,
@@ -271,7 +270,37 @@ fn tunnels(lab: &Lab, rounds: usize) -> Result<()> {
         overlay.1,
         overlay.1 / hand.1
     );
+    println!("by hand, behind a veth and a bridge: {:.2}, and {:.2}", bridged.0 / hand.0, bridged.1 / hand.1);
     Ok(())
+}
+
+/// The least that it takes for containers to share a tunnel, without any rule. Returns where this node's container is, whose
+/// address ends in `number`.
+fn bridged_by_hand(node: &Node, other: &Node, number: u8) -> Result<Namespace> {
+    let [wire, inside] = ["wire", "inside"].map(|name| {
+        node.skep(&["run", "-d", "--name", name, "--network", "none", "busybox", "sleep", "100000"]).ok();
+        namespace_of(node, name)
+    });
+    let (local, remote, place) = (node.address, other.address, wire.net.display());
+    let tunnel =
+        format!("ip link add tunnel netns {place} type vxlan id 78 dstport 4791 local {local} remote {remote}");
+    for (at, line) in [
+        (&node.namespace, tunnel.as_str()),
+        (&wire, "ip link add br0 up type bridge"),
+        (&wire, "ip link set tunnel mtu 1450 master br0 up"),
+        (&inside, &format!("ip link add eth0 mtu 1450 up type veth peer name port mtu 1450 netns {place}")),
+        (&wire, "ip link set port master br0 up"),
+        (&inside, &format!("ip address add 10.249.0.{number}/24 dev eth0")),
+    ] {
+        tool(at, line)?;
+    }
+    // Not every kernel shows bridged frames to rules.
+    wire.inside(|| Ok(std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0").ok()))?;
+    Ok(inside)
+}
+
+fn tool(at: &Namespace, line: &str) -> Result<()> {
+    at.tool(&line.split(' ').collect::<Vec<_>>()).map(drop)
 }
 
 /// Octets a second in millions from client to server, and how many microseconds one takes there and back.

@@ -1,5 +1,7 @@
 //! How many changes a second a swarm's managers take, asked over the local socket as an HTTP server or a script would.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
@@ -34,7 +36,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     for (clients, [promised, _]) in CLIENTS {
         let (mut own, mut others) = (Vec::new(), Vec::new());
         for round in 0..rounds {
-            own.push(of_skep(lab.node(1), clients)?);
+            own.push(of_skep(lab.node(1), clients, &[])?);
             if let Some(socket) = &docker {
                 others.push(of_docker(socket, clients, round)?);
             }
@@ -42,11 +44,12 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         print("one manager", clients, "skep", own, Some(promised));
         print("one manager", clients, "docker", others, None);
     }
+    print_parts(lab.node(1))?;
     drop(lab);
     let lab = Lab::new(3)?;
     swarm::form(&lab, 3);
     for (clients, [_, promised]) in CLIENTS {
-        let written: Result<Vec<u64>> = (0..rounds).map(|_| of_skep(lab.node(1), clients)).collect();
+        let written: Result<Vec<u64>> = (0..rounds).map(|_| of_skep(lab.node(1), clients, &[])).collect();
         print("three managers", clients, "skep", written?, Some(promised));
     }
     Ok(())
@@ -60,11 +63,37 @@ fn print(managers: &str, clients: u32, name: &str, mut written: Vec<u64>, promis
     }
 }
 
+/// What one client's write cannot do without: a call, and a sync.
+fn print_parts(node: &Node) -> Result<()> {
+    const RECORD: [u8; 256] = [1; 256];
+    const SYNCS: u32 = 2000;
+    let calls = of_skep(node, 1, &["read"])?;
+    let file = File::create(node.root.join("synced"))?;
+    // As the log has them: its room is there before.
+    file.write_all_at(&RECORD.repeat(SYNCS as usize), 0)?;
+    file.sync_all()?;
+    let begun = Instant::now();
+    for number in 0..u64::from(SYNCS) {
+        file.write_all_at(&RECORD, number * RECORD.len() as u64)?;
+        file.sync_data()?;
+    }
+    let sync = begun.elapsed() / SYNCS;
+    let call = Duration::from_secs(1) / u32::try_from(calls)?.max(1);
+    let both = 1.0 / (call + sync).as_secs_f64();
+    println!(
+        "a call that writes nothing takes {call:.0?}, a sync of this disk {sync:.0?}: {both:.0} of both in a second"
+    );
+    Ok(())
+}
+
 /// By the example program of `skep-engine`, which is built beside the binary: a client that is slow itself would be measured.
-fn of_skep(node: &Node, clients: u32) -> Result<u64> {
+fn of_skep(node: &Node, clients: u32, more: &[&str]) -> Result<u64> {
     let program = skep::binary()?.with_file_name("examples").join("writes");
     let numbers = [clients.to_string(), SECONDS.to_string()];
-    Ok(run(Command::new(program).args([&node.root, &node.run_root]).args(numbers))?.success()?.trim().parse()?)
+    Ok(run(Command::new(program).args([&node.root, &node.run_root]).args(numbers).args(more))?
+        .success()?
+        .trim()
+        .parse()?)
 }
 
 fn of_docker(socket: &Path, clients: u32, round: usize) -> Result<u64> {
