@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skep_common::files::{self, Durability, FileLock};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::NodeError;
 
@@ -134,7 +135,12 @@ pub(super) fn make_dir(path: &Path) -> Result<(), NodeError> {
 /// # Errors
 /// If it cannot be written, synced or renamed. The old one is then still there.
 pub(super) fn write_private(path: &Path, content: &[u8]) -> Result<(), NodeError> {
-    Ok(files::replace(path, content, 0o600, Durability::Durable)?)
+    let write = || files::replace(path, content, 0o600, Durability::Durable);
+    // Heartbeats may have no other thread than this one, and a busy disk takes seconds.
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => Ok(tokio::task::block_in_place(write)?),
+        _ => Ok(write()?),
+    }
 }
 
 /// Removes a directory with all in it; that it is not there is no error.
