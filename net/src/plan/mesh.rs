@@ -8,7 +8,8 @@
 //!
 //! The task's own routes know nothing of where a client came in, so the balancer's address, which its frames carry, becomes
 //! the mark of the connection, and there is a way back for each mark. Two nodes may bring in the same client by the same
-//! port: that makes two connections here, kept apart by their zones, of which the second gets another port.
+//! port: that makes two connections here, kept apart by their zones, of which the second gets another port. So those that the host
+//! leads here itself are tracked, too, although nothing of them is translated.
 
 use std::net::{IpAddr, Ipv4Addr};
 
