@@ -519,9 +519,11 @@ fn a_draining_task_keeps_its_connections_and_gets_no_new_ones() {
         assert_eq!(spread(4, || ask(nodes[0].address, 8080).unwrap()), BTreeMap::from([("web2".to_owned(), 4)]));
         // No task at all: refused, not left hanging; an open connection is ended, not left hanging.
         apply(&nodes, &[]);
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        let ended = stream.write_all(b"anybody?").and_then(|()| stream.read(&mut octets).map(|_| ()));
-        assert_eq!(ended.map_err(|failure| failure.kind()), Err(std::io::ErrorKind::ConnectionReset));
+        stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        // It is cut a moment after the change: until then the task, which is still there, takes what is sent.
+        let mut send = || stream.write_all(b"anybody?").and_then(|()| stream.read(&mut octets)).map_err(|it| it.kind());
+        let ended = (0..100).map(|_| send()).find(|answer| *answer != Err(std::io::ErrorKind::WouldBlock));
+        assert_eq!(ended, Some(Err(std::io::ErrorKind::ConnectionReset)));
         drop(held);
         leave_quietly(&nodes);
     });
