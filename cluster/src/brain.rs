@@ -18,7 +18,7 @@ use tracing::Instrument;
 
 use crate::api::{self, Object, StoreAction, StoreTransaction, object, store_action};
 use crate::error::chain;
-use crate::store::{Packed, ProposeError, Store, TRANSACTION_ACTIONS_MAX, Turn, Urgency, View, packed};
+use crate::store::{Haste, Packed, ProposeError, Store, TRANSACTION_ACTIONS_MAX, Turn, View, packed};
 use crate::surroundings::{Clock, Surroundings};
 
 /// A clock that gains so much between two decisions was set.
@@ -127,7 +127,7 @@ async fn turn(
     let mut watch = store.watch();
     let mut last = (clock.instant(), clock.now_ns());
     let mut pack = TRANSACTION_ACTIONS_MAX;
-    let (mut at_once, mut urgency) = (pace.at_once, Urgency::default());
+    let mut haste = Haste::new(pace.at_once);
     loop {
         let turn = match brain.turn() {
             Some(turn) => Some(turn.clone().lock_owned().await),
@@ -149,7 +149,7 @@ async fn turn(
         measures.decided(brain.name(), took);
         if took >= pace.debounce {
             // In a large swarm a decision costs more than the wait.
-            at_once = 0;
+            haste.give_up();
         }
         let wake_at = decision.wake_at;
         // Cancel safe: whoever leads next waits for what is on its way.
@@ -183,29 +183,20 @@ async fn turn(
             changed = watch.changed() => if changed.is_err() { return },
             () = clock.sleep_until(timer.unwrap_or(UNIX_EPOCH)), if timer.is_some() => continue,
         }
-        let is_urgent = urgency.arises(&watch.borrow(), clock.instant());
-        if is_urgent || clock.instant().saturating_duration_since(quiet_since) >= pace.pause {
-            at_once = pace.at_once;
-        }
-        at_once = match at_once.checked_sub(1) {
-            Some(left) => left,
+        let has_paused = clock.instant().saturating_duration_since(quiet_since) >= pace.pause;
+        if !haste.takes(&watch.borrow(), clock.instant(), has_paused) {
             // Cancel safe: both arms only wait.
-            None => tokio::select! {
+            tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                at_once = settle(&mut watch, &mut urgency, clock.as_ref(), pace) => at_once,
-            },
-        };
+                () = settle(&mut watch, &mut haste, clock.as_ref(), pace) => {}
+            }
+        }
     }
 }
 
-/// Waits until commits pause, or something is urgent. Returns how many of the next are to be decided on at once.
-async fn settle(
-    watch: &mut tokio::sync::watch::Receiver<Arc<View>>,
-    urgency: &mut Urgency,
-    clock: &dyn Clock,
-    pace: Pace,
-) -> usize {
+/// Waits until commits pause, or something is urgent.
+async fn settle(watch: &mut tokio::sync::watch::Receiver<Arc<View>>, haste: &mut Haste, clock: &dyn Clock, pace: Pace) {
     let latest = clock.instant() + pace.debounce_max;
     loop {
         let quiet = pace.debounce.min(latest.saturating_duration_since(clock.instant()));
@@ -215,12 +206,12 @@ async fn settle(
         };
         tokio::select! {
             biased;
-            () = clock.sleep(quiet) => return 0,
+            () = clock.sleep(quiet) => return,
             // The caller finds the store gone, too.
-            changed = next => if changed.is_err() { return 0 },
+            changed = next => if changed.is_err() { return },
         }
-        if urgency.arises(&watch.borrow(), clock.instant()) {
-            return pace.at_once;
+        if haste.arises(&watch.borrow(), clock.instant()) {
+            return;
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::store::{Urgency, View};
+use crate::store::{Haste, View};
 
 /// So many times after a pause, or a change of a service, news is passed on soon: a single task is not to wait at each of its steps.
 const SOON: usize = 8;
@@ -12,27 +12,23 @@ const WAIT: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Of one kind of news.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Pacing {
     last: Option<Instant>,
-    soon: usize,
-    urgency: Urgency,
+    haste: Haste,
+}
+
+impl Default for Pacing {
+    fn default() -> Self {
+        Self { last: None, haste: Haste::new(SOON) }
+    }
 }
 
 impl Pacing {
     /// For how long others are waited for, now that there is something and the store is like this.
     pub(super) fn wait(&mut self, view: &View, now: Instant) -> Duration {
-        if self.urgency.arises(view, now) || self.last.is_none_or(|last| now.saturating_duration_since(last) >= PAUSE) {
-            self.soon = SOON;
-        }
-        self.last = Some(now);
-        match self.soon.checked_sub(1) {
-            Some(left) => {
-                self.soon = left;
-                SOON_WAIT
-            }
-            None => WAIT,
-        }
+        let has_paused = self.last.replace(now).is_none_or(|last| now.saturating_duration_since(last) >= PAUSE);
+        if self.haste.takes(view, now, has_paused) { SOON_WAIT } else { WAIT }
     }
 }
 

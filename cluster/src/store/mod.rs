@@ -19,7 +19,7 @@ pub(crate) use pack::TRANSACTION_BYTES_MAX;
 pub(crate) use pack::{Packed, TRANSACTION_ACTIONS_MAX, packed};
 pub(crate) use reader::{News, Reader};
 pub(crate) use recent::{Changed, ObjectId, Recent};
-pub(crate) use urgency::Urgency;
+pub(crate) use urgency::Haste;
 pub(crate) use view::{ApplyError, Table, View};
 
 use std::sync::Arc;

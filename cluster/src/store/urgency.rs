@@ -11,7 +11,7 @@ const BURST: u32 = 8;
 
 /// For who collects commits before he acts on them, and should not when somebody waits.
 #[derive(Debug, Default)]
-pub(crate) struct Urgency {
+struct Urgency {
     seen: u64,
     /// Until when those before would have lasted at one in [`EACH`].
     spent_until: Option<Instant>,
@@ -19,7 +19,7 @@ pub(crate) struct Urgency {
 
 impl Urgency {
     /// Whether something urgent has happened since the last call.
-    pub(crate) fn arises(&mut self, view: &View, now: Instant) -> bool {
+    fn arises(&mut self, view: &View, now: Instant) -> bool {
         let is_new = std::mem::replace(&mut self.seen, view.services_version()) != self.seen;
         let from = self.spent_until.map_or(now, |until| until.max(now));
         let is_urgent = is_new && from < now + EACH * BURST;
@@ -27,6 +27,43 @@ impl Urgency {
             self.spent_until = Some(from + EACH);
         }
         is_urgent
+    }
+}
+
+/// Counts the turns that somebody takes without waiting for more to do: some after a pause, and after what is urgent.
+#[derive(Debug)]
+pub(crate) struct Haste {
+    turns: usize,
+    left: usize,
+    urgency: Urgency,
+}
+
+impl Haste {
+    /// With so many turns each time, and at first.
+    pub(crate) fn new(turns: usize) -> Self {
+        Self { turns, left: turns, urgency: Urgency::default() }
+    }
+
+    /// Whether something is urgent that was not before. Then it has all its turns again.
+    pub(crate) fn arises(&mut self, view: &View, now: Instant) -> bool {
+        let arises = self.urgency.arises(view, now);
+        if arises {
+            self.left = self.turns;
+        }
+        arises
+    }
+
+    /// Whether the next turn is one of those.
+    pub(crate) fn takes(&mut self, view: &View, now: Instant, has_paused: bool) -> bool {
+        if self.arises(view, now) || has_paused {
+            self.left = self.turns;
+        }
+        self.left.checked_sub(1).map(|left| self.left = left).is_some()
+    }
+
+    /// None is left.
+    pub(crate) fn give_up(&mut self) {
+        self.left = 0;
     }
 }
 
