@@ -241,7 +241,8 @@ pub struct Task {
     pub preferred_node: NodeId,
     /// Which service has to come before it, in words; "" once that was there. It is not made RUNNING before.
     pub waits_for: String,
-    /// Why the task before it may still run, in words; "" where it does not. It is not made RUNNING before.
+    /// Why the task before it may still run, in words; "" where it does not. It is not made RUNNING before. Of one that runs:
+    /// why it does not leave its drained node.
     pub waits_out: String,
     /// `spec_version` of the service that made it the only one of its place while it was on its node already; 0: it always
     /// was.

@@ -11,9 +11,13 @@ use super::{Context, shut_down};
 use crate::api::StoreAction;
 use crate::brain::IdSource;
 use crate::model::{Node, NodeAvailability, Service, Task, TaskState, constraints, is_dirty};
+use crate::store::update;
 
 /// Tasks of a service that may be missing while nodes are drained, where it does not say.
 const MAX_UNAVAILABLE_DEFAULT: u64 = 1;
+
+/// Why a task stays for good.
+const HELD: &str = "stays on its drained node: it may not run twice, and with --max-unavailable 0 not be missing";
 
 fn is_drained(node: &Node) -> bool {
     node.spec.availability == NodeAvailability::Drain
@@ -48,6 +52,8 @@ pub(super) struct Budget {
     moves: usize,
     /// Running tasks that may be stopped before another one runs.
     stops: usize,
+    /// There are such when nothing else is missing.
+    allows_stops: bool,
 }
 
 impl Budget {
@@ -60,6 +66,7 @@ impl Budget {
         Self {
             moves: allowed.max(1).saturating_sub(slots.iter().filter(moving).count()),
             stops: allowed.saturating_sub(missing),
+            allows_stops: allowed > 0,
         }
     }
 
@@ -85,7 +92,7 @@ pub(super) fn leave(
 ) -> Vec<StoreAction> {
     if task.spec.never_overlaps() {
         if !budget.stop_one() {
-            return Vec::new();
+            return says(task, if budget.allows_stops { "" } else { HELD });
         }
         return vec![shut_down(task, context.now_ns), create(replacement(context, service, slot, task, ids))];
     }
@@ -109,6 +116,12 @@ pub(super) fn leave(
         next.desired_state = TaskState::Running;
     }
     vec![create(next)]
+}
+
+/// Has a task that runs say why it is still where it is, or nothing.
+pub(super) fn says(task: &Task, reason: &str) -> Vec<StoreAction> {
+    let differs = task.waits_out != reason;
+    differs.then(|| update(Task { waits_out: reason.to_owned(), ..task.clone() })).into_iter().collect()
 }
 
 fn take(left: &mut usize) -> bool {

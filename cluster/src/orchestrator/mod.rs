@@ -224,5 +224,8 @@ pub(crate) fn shut_down(task: &Task, now_ns: i64) -> StoreAction {
 pub(crate) fn set_desired(task: &Task, desired: TaskState) -> StoreAction {
     let mut task = task.clone();
     task.desired_state = desired;
+    if !task.is_wanted() {
+        task.waits_out.clear();
+    }
     store_update(task)
 }

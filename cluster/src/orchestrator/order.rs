@@ -47,8 +47,13 @@ impl<'a> Order<'a> {
     pub(super) fn hold_back(&self, chosen: &mut BTreeSet<Place>, slots: &[Slot<'_>]) -> Option<Service> {
         let before = chosen.len();
         if before > 0 && self.reason().is_some() {
-            let stopped_first = |slot: &&Slot<'_>| slot.is_running() && !restart::starts_first(self.service, slot);
-            slots.iter().filter(stopped_first).for_each(|slot| _ = chosen.remove(&slot.place));
+            let is_stopped_first =
+                |slot| Slot::is_running(slot) && !restart::starts_first(self.context, self.service, slot);
+            for slot in slots {
+                if chosen.contains(&slot.place) && is_stopped_first(slot) {
+                    chosen.remove(&slot.place);
+                }
+            }
         }
         let status = self.service.update_status.as_ref().filter(|status| status.state == UpdateState::Updating)?;
         let said = status.message.strip_prefix(update::IN_PROGRESS)?;

@@ -4,6 +4,8 @@
 //! **Invariant:** a task that replaces another is READY until the other has stopped, unless the update's order is
 //! start-first, its node is drained, or nobody can know (node down, or no answer for [`super::slots::STOP_WAIT_NS`]).
 
+use std::sync::Arc;
+
 use super::drain::{self, Budget};
 use super::order::Order;
 use super::single::Occupant;
@@ -13,7 +15,8 @@ use super::{Context, relocate, shut_down};
 use crate::api::StoreAction;
 use crate::brain::{Decision, IdSource};
 use crate::model::{
-    NodeAvailability, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, is_dirty, renewed,
+    Mode, Node, NodeAvailability, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, is_dirty,
+    renewed,
 };
 use crate::store::update;
 
@@ -138,7 +141,7 @@ pub(super) fn step(
     if newest.desired_state == TaskState::Ready {
         return release(context, newest, given, decision).into_iter().collect();
     }
-    Vec::new()
+    drain::says(newest, "")
 }
 
 /// The last task of a slot that has ended for good takes over what is new, too. Another one follows if the restart policy wants that
@@ -154,13 +157,25 @@ fn revived(context: &Context<'_>, service: &Service, slot: &Slot<'_>, ids: IdSou
 }
 
 /// Whether the update in progress starts a slot's new task while the old one runs. Where both want the same port of their
-/// node, the old one has to go first.
-pub(super) fn starts_first(service: &Service, slot: &Slot<'_>) -> bool {
+/// node, or the same place on it, the old one has to go first.
+pub(super) fn starts_first(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
     let wanted: Vec<_> = service.spec.endpoint.host_ports().collect();
     let is_in_the_way = |task: &Task| task.host_ports().any(|port| wanted.contains(&port));
     let may_overlap = !service.spec.task.single && !slot.active().any(is_in_the_way);
-    order == UpdateOrder::StartFirst && slot.is_running() && may_overlap
+    order == UpdateOrder::StartFirst && slot.is_running() && may_overlap && !has_only_its_place(context, service, slot)
+}
+
+/// Whether the nodes may have no more tasks of the service than it wants, and the slot's task has one of those places.
+fn has_only_its_place(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
+    let placement = &service.spec.task.placement;
+    let (Mode::Replicated(replicas), each @ 1..) = (service.spec.mode, placement.max_replicas_per_node) else {
+        return false;
+    };
+    let (rules, nodes) = (constraints::accepted(&placement.constraints), context.view.nodes());
+    let takes = |node: &&Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
+    let places = each.saturating_mul(nodes.values().filter(takes).count() as u64);
+    places <= service.scaled(replicas) && slot.active().filter_map(|task| nodes.get(&task.node_id)).any(|it| takes(&it))
 }
 
 fn replaced(
@@ -170,7 +185,7 @@ fn replaced(
     order: &Order<'_>,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
-    let start_first = starts_first(service, slot);
+    let start_first = starts_first(context, service, slot);
     // Start-first keeps what runs, and nothing else.
     let ended = slot.active().filter(|t| !start_first || t.state() != TaskState::Running);
     let mut unit: Vec<_> = ended.map(|t| shut_down(t, context.now_ns)).collect();

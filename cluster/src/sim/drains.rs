@@ -51,6 +51,28 @@ fn what_writes_to_a_volume_never_runs_twice() {
 }
 
 #[test]
+fn what_may_neither_run_twice_nor_be_missing_says_why_it_stays() {
+    let mut world = World::new(2, 0);
+    let mut spec = with_volume(replicated(2, "x"));
+    spec.update = Some(UpdateConfig { max_unavailable: Some(0), ..UpdateConfig::default() });
+    world.add_service("s", spec).unwrap();
+    let held = |world: &mut World| {
+        world.ticks(10);
+        let says = world.view.tasks_of_service("s").filter(|task| task.waits_out.contains("--max-unavailable 0"));
+        (says.count(), on(world, "node0"))
+    };
+    assert_eq!(held(&mut world), (0, 1));
+    drain(&mut world, "node0");
+    assert_eq!(held(&mut world), (1, 1));
+    world.set_availability("node0", NodeAvailability::Active).unwrap();
+    assert_eq!(held(&mut world), (0, 1));
+    drain(&mut world, "node0");
+    assert_eq!(held(&mut world), (1, 1));
+    world.update_service("s", |spec| spec.update = None).unwrap();
+    assert_eq!(held(&mut world), (0, 0));
+}
+
+#[test]
 fn a_replacement_that_fails_stops_nothing() {
     let mut world = World::new(2, 0);
     world.add_service("s", replicated(2, "x")).unwrap();

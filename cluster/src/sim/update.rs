@@ -121,6 +121,30 @@ fn a_port_of_the_node_is_given_back_before_the_next_task_gets_it() {
 }
 
 #[test]
+fn where_no_node_may_have_another_task_the_old_one_goes_first() {
+    let one_on_each = |nodes| {
+        let mut world = World::new(nodes, 0);
+        let config = UpdateConfig { order: UpdateOrder::StartFirst, ..one_by_one() };
+        let mut spec = with_update(replicated(3, "v1"), config);
+        spec.task.placement.max_replicas_per_node = 1;
+        world.add_service("s", spec).unwrap();
+        world.ticks(6);
+        world
+    };
+    for (nodes, fewest) in [(3, 2), (4, 3)] {
+        let mut world = one_on_each(nodes);
+        world.update_service("s", image("v2")).unwrap();
+        assert_eq!(watch(&mut world, 60), fewest);
+        assert_eq!(world.images("s"), BTreeMap::from([("v2".into(), 3)]));
+        assert_eq!(update_state(&world), UpdateState::Completed);
+    }
+    // Its place is of no use to one that may be nowhere.
+    let mut world = one_on_each(3);
+    world.update_service("s", |spec| spec.task.placement.constraints = vec!["node.hostname==none".into()]).unwrap();
+    assert_eq!(watch(&mut world, 20), 3);
+}
+
+#[test]
 fn a_failing_start_first_update_keeps_what_runs() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);

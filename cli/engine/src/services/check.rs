@@ -57,9 +57,13 @@ pub(super) fn turned_round(spec: &ServiceSpec) -> Option<String> {
         |config: &Option<UpdateConfig>| config.as_ref().is_some_and(|c| c.order() == UpdateOrder::StartFirst);
     let ports = spec.endpoint.as_ref().map_or(&[][..], |endpoint| endpoint.ports.as_slice());
     let port = ports.iter().find(|port| port.publish_mode() == PublishMode::Host && port.published_port != 0);
+    let placement = spec.task.as_ref().and_then(|task| task.placement.as_ref());
     let reason = match port {
         _ if spec.task.as_ref().is_some_and(|task| task.single) => "--single".to_owned(),
         Some(port) => format!("host port {}, which a node has once", port.published_port),
+        None if placement.is_some_and(|placement| placement.max_replicas_per_node > 0) => {
+            "--replicas-max-per-node while the nodes have no place to spare".to_owned()
+        }
         None => return None,
     };
     (starts_first(&spec.update) || starts_first(&spec.rollback))
@@ -136,7 +140,10 @@ mod tests {
         assert_eq!(turned_round(&spec(update, port.clone())), None);
         update.set_order(UpdateOrder::StartFirst);
         assert!(turned_round(&spec(update, port.clone())).is_some_and(|words| words.contains("host port 8080")));
-        assert_eq!(turned_round(&spec(update, PortConfig { published_port: 0, ..port })), None);
+        let mut spec = spec(update, PortConfig { published_port: 0, ..port });
+        assert_eq!(turned_round(&spec), None);
+        spec.task.get_or_insert_default().placement.get_or_insert_default().max_replicas_per_node = 1;
+        assert!(turned_round(&spec).is_some_and(|words| words.contains("--replicas-max-per-node")));
     }
 
     #[test]
