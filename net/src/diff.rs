@@ -156,6 +156,18 @@ pub(crate) enum Op {
         place: Place,
         way: WayBack,
     },
+    /// A port from which somebody has its bridge keep frames.
+    OpenPort {
+        place: Place,
+        link: String,
+    },
+    /// An entry by which somebody has a bridge lead a MAC address to this link, wherever it is.
+    Unpin {
+        place: Place,
+        link: String,
+        is_bridge: bool,
+        mac: MacAddress,
+    },
 }
 
 impl Op {
@@ -186,6 +198,8 @@ impl Op {
             | Self::RaiseLink { place, .. }
             | Self::AddRoute { place, .. }
             | Self::RestoreSubnet { place, .. }
+            | Self::OpenPort { place, .. }
+            | Self::Unpin { place, .. }
             | Self::RemoveWayBack { place, .. }
             | Self::AddWayBack { place, .. } => place.clone(),
         }
@@ -200,6 +214,8 @@ impl Op {
             | Self::RemoveLink { link, .. }
             | Self::AddAddress { link, .. }
             | Self::RestoreSubnet { link, .. }
+            | Self::OpenPort { link, .. }
+            | Self::Unpin { link, .. }
             | Self::SetNeighbour { link, .. }
             | Self::SetForwarding { link, .. }
             | Self::RaiseLink { link, .. } => Some(link),
@@ -402,7 +418,7 @@ fn set_sysctls(place: &Place, new: &Space, differs: impl Fn(&str, &String) -> bo
 
 /// The link whose setting this is.
 fn link_of<'a>(sysctl: &str, space: &'a Space) -> Option<&'a String> {
-    space.links.keys().find(|link| sysctl.split('/').any(|part| part == link.as_str()))
+    sysctl.split('/').find_map(|part| space.links.get_key_value(part)).map(|(link, _)| link)
 }
 
 fn add_links(place: &Place, old: &Space, new: &Space, desired: &Plan, ops: &mut Vec<Op>) {

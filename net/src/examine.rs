@@ -14,6 +14,7 @@ use crate::intent::OverlayIntent;
 use crate::linux::Linux;
 use crate::model::Place;
 use crate::net::Net;
+use crate::node::Vigil;
 use crate::probe::{Heard, are_datagrams_spoilt, probe};
 use crate::results::{Finding, NodeReport};
 use crate::state::NodeRecord;
@@ -56,10 +57,10 @@ impl Net {
         }
         let state = self.state()?;
         let mut linux = Linux::new(&self.paths);
-        let (_, ops) = self.look(&state, &mut linux)?;
+        let (_, ops) = self.look(&state, &mut Vigil::default(), &mut linux)?;
         let mut report = NodeReport::default();
         if repair && !ops.is_empty() {
-            self.repair(&state, false, &mut linux, &mut report)?;
+            self.repair(&state, false, &mut Vigil::default(), &mut linux, &mut report)?;
         }
         let is_repaired = repair && report.failures.is_empty();
         let remedy = match (repair, state.node.is_some()) {

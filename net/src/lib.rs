@@ -64,6 +64,7 @@ mod store;
 mod sys;
 mod sysctl;
 mod turns;
+mod unplanned;
 mod uplink;
 mod xfrm;
 

@@ -478,6 +478,12 @@ impl Linux {
                 || format!("add route to {} over {link}", address.trunc()),
                 |socket, index| route::add_subnet_route(socket, index, *address),
             ),
+            Op::OpenPort { place, link } => self.on_link(place, link, || format!("open port {link}"), route::open_port),
+            Op::Unpin { place, link, is_bridge, mac } => {
+                let forget = if *is_bridge { route::disown } else { route::unlearn };
+                let operation = || format!("forget the way to {mac}");
+                unless_gone(self.on_link(place, link, operation, |socket, index| forget(socket, index, mac.0)))
+            }
             Op::RemoveRoute { place, route } => self.change_route(place, route, false),
             Op::AddWayBack { place, way } => self.on_link(
                 place,

@@ -14,6 +14,7 @@ use crate::net::Net;
 use crate::netlink::{NetlinkSocket, Protocol};
 use crate::netns::outside_of_event_loops;
 use crate::nft::table;
+use crate::node::Vigil;
 use crate::results::NodeReport;
 use crate::state::{SandboxRecord, State};
 use crate::{firewalld, names, observe, plan};
@@ -68,7 +69,7 @@ impl Net {
 
     fn repair_for_others(&self, state: &State, linux: &mut Linux) {
         let mut report = NodeReport::default();
-        let repaired = self.repair(state, false, linux, &mut report);
+        let repaired = self.repair(state, false, &mut Vigil::default(), linux, &mut report);
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }

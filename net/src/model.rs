@@ -217,12 +217,14 @@ pub(crate) struct Link {
     pub(crate) master: Option<String>,
     /// How it behaves as a bridge's port.
     pub(crate) port: PortMode,
+    /// Its bridge keeps frames from it. Seen, never planned.
+    pub(crate) shut: bool,
     pub(crate) up: bool,
 }
 
 impl Link {
     pub(crate) fn new(kind: LinkKind) -> Self {
-        Self { kind, mac: None, mtu: None, master: None, port: PortMode::default(), up: true }
+        Self { kind, mac: None, mtu: None, master: None, port: PortMode::default(), shut: false, up: true }
     }
 }
 

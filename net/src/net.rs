@@ -31,7 +31,7 @@ use crate::netlink::Protocol;
 use crate::netlink::route;
 use crate::netns::outside_of_event_loops;
 use crate::nft::foreign;
-use crate::node::{Applied, Cutter};
+use crate::node::{Applied, Cutter, Vigil};
 use crate::results::{Backend, Sandbox};
 use crate::state::{self, SandboxRecord, State};
 use crate::store::{NetworkDefinition, NetworkStore};
@@ -54,6 +54,7 @@ pub struct Net {
     /// What the swarm's agent has applied last. Other processes change containers only.
     pub(crate) applied: Arc<Mutex<Option<Applied>>>,
     pub(crate) cutter: Arc<Cutter>,
+    pub(crate) vigil: Arc<Mutex<Vigil>>,
     records: Arc<Cache<SandboxRecord>>,
     /// What their files are called.
     record_names: Arc<Cache<Vec<String>>>,
@@ -79,6 +80,7 @@ impl Net {
             uplink,
             applied: Arc::default(),
             cutter: Arc::default(),
+            vigil: Arc::default(),
             records: Arc::default(),
             record_names: Arc::default(),
             listed: Arc::default(),

@@ -11,6 +11,7 @@ mod connections;
 mod excerpt;
 mod names;
 mod record;
+mod vigil;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -22,6 +23,7 @@ pub(crate) use excerpt::Excerpt;
 use names::Names;
 use record::RecordFile;
 pub(crate) use record::underlay;
+pub(crate) use vigil::Vigil;
 
 use crate::diff::{self, Op};
 use crate::error::{Error, Result};
@@ -35,7 +37,7 @@ use crate::netns::outside_of_event_loops;
 use crate::parts::{self, Part, Parts};
 use crate::results::{NodeFailure, NodeReport};
 use crate::state::{NodeRecord, State};
-use crate::{amended, apply, files, firewalld, neighbours, netns, observe, plan, sysctl, turns};
+use crate::{amended, apply, files, firewalld, neighbours, netns, observe, plan, sysctl, turns, unplanned};
 
 /// Changes are made to what is known to be there for so long; then all of it is looked at, since others may have changed it.
 const TRUST: Duration = Duration::from_secs(10);
@@ -239,7 +241,7 @@ impl Net {
     /// Goes by nothing that is known.
     fn begin_anew(&self, is_first: bool, turn: &mut Turn) -> Result<Applied> {
         let file = RecordFile::store(&self.paths.node(), &turn.record)?;
-        let known = self.repair(&turn.state, is_first, &mut turn.linux, &mut turn.report)?;
+        let known = self.repair(&turn.state, is_first, self.vigil().listen(), &mut turn.linux, &mut turn.report)?;
         let mut names = Names::default();
         names.write(&self.paths, &turn.state, None)?;
         let (state, record) = (turn.state.clone(), Arc::clone(&turn.record));
@@ -255,26 +257,25 @@ impl Net {
         let (record, unsettled) = self.applied().as_ref().filter(is_wanted).map(of_applied)?;
         let began = Instant::now();
         let state = State { node: Some(record), ..self.state_without_node().ok()? };
-        let (_, ops) = self.look(&state, &mut Linux::new(&self.paths)).ok()?;
+        let (_, ops) = self.look(&state, self.vigil().listen(), &mut Linux::new(&self.paths)).ok()?;
         ops.iter().all(|op| unsettled.contains(&op.place())).then_some(began)
     }
 
     /// What is planned, and what it takes for all of it to be so. Changes nothing.
-    pub(crate) fn look(&self, state: &State, linux: &mut Linux) -> Result<(Plan, Vec<Op>)> {
-        let (desired, scope) = self.desired(state, linux)?;
-        let mut observed = observe::observe(linux, &scope, &desired, Plan::default())?;
-        leave_routes(&mut observed, &desired);
-        // First: other routes may lead over these. Those in containers are their own business.
+    pub(crate) fn look(&self, state: &State, vigil: &mut Vigil, linux: &mut Linux) -> Result<(Plan, Vec<Op>)> {
+        let (desired, mut scope) = self.desired(state, linux)?;
+        let round = vigil.begin(&self.paths, &desired);
+        let rest = round.rest(&desired, &mut scope);
+        let mut observed = observe::observe(linux, &scope, &rest, Plan::default())?;
+        round.pair_up(&mut observed, &rest);
+        leave_routes(&mut observed, &rest);
+        // First: other routes may lead over those to subnets.
         let mut ops = Vec::new();
-        for (place, space) in &observed.places {
-            let Some(wanted) = desired.places.get(place).filter(|_| !is_sandbox(place)) else { continue };
-            for (link, address) in observe::unrouted(linux, place, space)? {
-                if wanted.addresses.contains(&(link.clone(), address.into())) {
-                    ops.push(Op::RestoreSubnet { place: place.clone(), link, address });
-                }
-            }
+        for (place, space) in observed.places.iter().filter(|(place, _)| !is_sandbox(place)) {
+            ops.extend(unplanned::restore(linux, place, space, &desired)?);
         }
-        ops.extend(diff::diff(&observed, &desired));
+        ops.extend(diff::diff(&observed, &rest));
+        vigil.end(round, &desired, &ops);
         Ok((desired, ops))
     }
 
@@ -284,12 +285,13 @@ impl Net {
         &self,
         state: &State,
         is_first: bool,
+        vigil: &mut Vigil,
         linux: &mut Linux,
         report: &mut NodeReport,
     ) -> Result<Known> {
         neighbours::make_room();
         self.remove_dead_namespaces(linux)?;
-        let (plan, ops) = self.look(state, linux)?;
+        let (plan, ops) = self.look(state, vigil, linux)?;
         let parts = Parts::new(state.node.as_ref().map(|node| &node.intent), &plan);
         let failed = apply::up_in_parts(linux, &ops, |op| parts.of(op));
         let unsettled = failed.keys().flat_map(|part| parts.places(part, &ops)).collect();
@@ -344,6 +346,10 @@ impl Net {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn vigil(&self) -> MutexGuard<'_, Vigil> {
+        self.vigil.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Removes the node's whole overlay data plane (`swarm leave`).
     ///
     /// # Errors
@@ -354,11 +360,12 @@ impl Net {
 
     fn teardown_node_now(&self) -> Result<()> {
         let _lock = self.paths.hold()?;
+        *self.vigil() = Vigil::default();
         let mut state = self.state_without_node()?;
         let mut linux = Linux::new(&self.paths);
         *self.applied() = None;
         self.remove_dead_namespaces(&linux)?;
-        let (_, ops) = self.look(&state, &mut linux)?;
+        let (_, ops) = self.look(&state, &mut Vigil::default(), &mut linux)?;
         apply::down(&mut linux, &ops)?;
         amended::remove(&self.paths.node())?;
         Names::default().write(&self.paths, &state, None)?;

@@ -276,6 +276,7 @@ fn observed_link(link: &KernelLink, kind: LinkKind, names: &BTreeMap<u32, String
         mac: link.mac.map(MacAddress),
         mtu: Some(link.mtu),
         port: PortMode { isolated: link.isolated, hairpin: link.hairpin },
+        shut: link.shut,
         master,
         up: link.up,
     }
@@ -324,8 +325,13 @@ fn routes(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Space
     for family in families(planned().map(|route| route.destination.addr())) {
         found.extend(route::routes(socket, family).map_err(failed("routes", place))?);
     }
-    let links = route::links(socket).map_err(failed("links", place))?;
-    for found in found.into_iter().filter(|found| !found.by_kernel) {
+    found.retain(|found| !found.by_kernel && found.link != 0);
+    // There may be a port for each container, and routes lead over none of those.
+    let mut links = Vec::new();
+    for index in found.iter().map(|found| found.link).collect::<BTreeSet<u32>>() {
+        links.extend(route::link_at(socket, index).map_err(failed("links", place))?);
+    }
+    for found in found {
         let Some(link) = links.iter().find(|link| link.index == found.link) else { continue };
         let route = Route { destination: found.destination, gateway: found.gateway, link: link.name.clone() };
         let ours = match reach {

@@ -26,6 +26,11 @@ pub(crate) fn enable_extended_acknowledgements(socket: &OwnedFd) -> io::Result<(
     set_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_EXT_ACK, 1)
 }
 
+/// Has a netlink socket hear its groups in all namespaces that have a number in its own, and tell that number.
+pub(crate) fn hear_all_namespaces(socket: &OwnedFd) -> io::Result<()> {
+    set_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_LISTEN_ALL_NSID, 1)
+}
+
 /// Has nobody take apart what a socket sends over IPv4: what is too long for the way does not arrive.
 pub(crate) fn send_whole(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, nix::libc::IPPROTO_IP, nix::libc::IP_MTU_DISCOVER, nix::libc::IP_PMTUDISC_DO)

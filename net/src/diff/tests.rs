@@ -120,7 +120,9 @@ impl Kernel for Model {
                     space.routes.insert(route);
                 })?;
             }
-            Op::RestoreSubnet { .. } => unreachable!("no plan has the kernel's own routes"),
+            Op::RestoreSubnet { .. } | Op::OpenPort { .. } | Op::Unpin { .. } => {
+                unreachable!("no plan has what the kernel does by itself")
+            }
             Op::RemoveRoute { place, route } => {
                 self.with_link(&place, &route.link, |space| assert!(space.routes.remove(&route)))?;
             }

@@ -40,6 +40,8 @@ impl fmt::Display for Op {
             Self::RestoreSubnet { link, address, .. } => {
                 write!(f, "the route to {} over {link} is missing in {place}", address.trunc())
             }
+            Self::OpenPort { link, .. } => write!(f, "link {link} in {place} is kept from frames by its bridge"),
+            Self::Unpin { link, mac, .. } => write!(f, "frames for {mac} are led to {link} in {place}, wherever it is"),
             Self::RemoveRoute { route, .. } => {
                 write!(f, "the route to {} over {} is left over in {place}", route.destination, route.link)
             }

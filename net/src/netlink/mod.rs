@@ -4,6 +4,7 @@
 //! Used by observe and apply only. The own codec knows only the attributes that are used: kernels
 //! from 4.18 on differ in the others.
 
+pub(crate) mod notices;
 pub(crate) mod route;
 pub(crate) mod socket;
 pub(crate) mod ways_back;

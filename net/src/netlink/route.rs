@@ -19,8 +19,8 @@ use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 use rtnetlink::packet_route::link::{
-    InfoBridgePort, InfoData, InfoIpVlan, InfoMacVlan, InfoPortData, InfoVeth, InfoVlan, InfoVxlan, IpVlanMode,
-    LinkAttribute, LinkFlags, LinkInfo, LinkMessage, MacVlanMode,
+    BridgePortState, InfoBridgePort, InfoData, InfoIpVlan, InfoMacVlan, InfoPortData, InfoVeth, InfoVlan, InfoVxlan,
+    IpVlanMode, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, MacVlanMode,
 };
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourHeader, NeighbourMessage, NeighbourState,
@@ -133,6 +133,8 @@ pub(crate) struct KernelLink {
     pub(crate) up: bool,
     pub(crate) isolated: bool,
     pub(crate) hairpin: bool,
+    /// It is a port that its bridge does not use, or keeps frames from, though it is up and has a carrier.
+    pub(crate) shut: bool,
     pub(crate) vni: Option<u32>,
     /// The number of a VLAN, whose link is `peer`.
     pub(crate) vlan: Option<u16>,
@@ -220,6 +222,7 @@ fn parse_link(message: LinkMessage) -> Option<KernelLink> {
         up: message.header.flags.contains(LinkFlags::Up),
         isolated: false,
         hairpin: false,
+        shut: false,
         vni: None,
         vlan: None,
         sharing: None,
@@ -237,6 +240,7 @@ fn parse_link(message: LinkMessage) -> Option<KernelLink> {
             _ => {}
         }
     }
+    link.shut &= message.header.flags.contains(LinkFlags::Running);
     (!link.name.is_empty()).then_some(link)
 }
 
@@ -276,6 +280,17 @@ fn parse_info(link: &mut KernelLink, info: LinkInfo) {
         LinkInfo::PortData(InfoPortData::BridgePort(port)) => {
             link.isolated = port.iter().any(|value| matches!(value, InfoBridgePort::Isolated(true)));
             link.hairpin = port.iter().any(|value| matches!(value, InfoBridgePort::HairpinMode(true)));
+            link.shut = port.iter().any(|value| {
+                matches!(
+                    value,
+                    // The other states are those of spanning trees, which somebody may want on his bridge.
+                    InfoBridgePort::State(BridgePortState::Disabled)
+                        | InfoBridgePort::Learning(false)
+                        | InfoBridgePort::UnicastFlood(false)
+                        | InfoBridgePort::BroadcastFlood(false)
+                        | InfoBridgePort::MulticastFlood(false)
+                )
+            });
         }
         _ => {}
     }
@@ -381,6 +396,16 @@ pub(crate) fn move_link(socket: &RouteSocket, index: u32, name: &str, namespace:
 pub(crate) fn set_port(socket: &RouteSocket, index: u32, isolated: bool, hairpin: bool) -> io::Result<()> {
     let message = LinkBridgePort::new(index).isolated(isolated).hairpin(hairpin).build();
     socket.request(socket.handle.link().set_port(message).execute())
+}
+
+/// Has a bridge use one of its ports as it does a new one.
+pub(crate) fn open_port(socket: &RouteSocket, index: u32) -> io::Result<()> {
+    let port = LinkBridgePort::new(index).learning(true).flood(true).bcast_flood(true).mcast_flood(true);
+    match socket.request(socket.handle.link().set_port(port.state(BridgePortState::Forwarding).build()).execute()) {
+        // The rest is set. The state is up to a spanning tree, or comes with the carrier.
+        Err(failure) if matches!(failure.raw_os_error(), Some(nix::libc::EBUSY | nix::libc::ENETDOWN)) => Ok(()),
+        result => result,
+    }
 }
 
 /// Removes a link.
@@ -636,12 +661,50 @@ pub(crate) fn change_forwarding(
     change_entry(socket, set, header, node.into(), mac)
 }
 
-/// Makes a bridge forget that it learned a MAC address behind one of its ports.
+/// An entry of a bridge that it has not learned, and will not forget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FixedEntry {
+    pub(crate) bridge: u32,
+    /// Where it leads: a port, or the bridge itself.
+    pub(crate) link: u32,
+    pub(crate) mac: [u8; 6],
+}
+
+/// Those of all bridges of the namespace; the links' own addresses are among them.
+pub(crate) fn fixed_entries(socket: &RouteSocket) -> io::Result<Vec<FixedEntry>> {
+    let parse = |packet| {
+        let Packet::NewNeighbour(message) = packet else { return None };
+        let (mut bridge, mut mac) = (None, None);
+        for attribute in message.attributes {
+            match attribute {
+                NeighbourAttribute::Controller(index) => bridge = Some(index),
+                NeighbourAttribute::LinkLayerAddress(octets) => mac = octets.try_into().ok(),
+                _ => {}
+            }
+        }
+        let is_fixed = u16::from(message.header.state) & STATIC_FORWARDING != 0;
+        is_fixed.then_some(FixedEntry { bridge: bridge?, link: message.header.ifindex, mac: mac? })
+    };
+    let mut question = NeighbourMessage::default();
+    question.header.family = AddressFamily::Bridge;
+    socket.list(&Packet::GetNeighbour(question), parse)
+}
+
+/// Makes a bridge forget that a MAC address is behind one of its ports.
 pub(crate) fn unlearn(socket: &RouteSocket, port: u32, mac: [u8; 6]) -> io::Result<()> {
+    forget(socket, port, NeighbourFlags::Controller, mac)
+}
+
+/// Makes a bridge forget that a MAC address is its own.
+pub(crate) fn disown(socket: &RouteSocket, bridge: u32, mac: [u8; 6]) -> io::Result<()> {
+    forget(socket, bridge, NeighbourFlags::Own, mac)
+}
+
+fn forget(socket: &RouteSocket, link: u32, whose: NeighbourFlags, mac: [u8; 6]) -> io::Result<()> {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
-    message.header.ifindex = port;
-    message.header.flags = NeighbourFlags::Controller;
+    message.header.ifindex = link;
+    message.header.flags = whose;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
     match socket.request(socket.handle.neighbours().del(message).execute()) {
         Err(failure) if failure.raw_os_error() == Some(nix::libc::ENOENT) => Ok(()),

@@ -31,6 +31,8 @@ pub(super) const ANSWER: Duration = Duration::from_secs(10);
 /// Which part of the kernel to talk to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Protocol {
+    /// For the little that rtnetlink does not ask.
+    Route,
     Netfilter,
     Generic,
     Xfrm,
@@ -54,16 +56,7 @@ pub(crate) struct BatchError {
 impl NetlinkSocket {
     /// Opens a socket in the namespace of the calling thread.
     pub(crate) fn open(protocol: Protocol) -> io::Result<Self> {
-        let number = match protocol {
-            Protocol::Netfilter => nix::libc::NETLINK_NETFILTER,
-            Protocol::Generic => nix::libc::NETLINK_GENERIC,
-            Protocol::Xfrm => nix::libc::NETLINK_XFRM,
-        };
-        // Which closes it in other programs; nix knows no protocol of IPsec.
-        let opened =
-            Socket::new(Domain::from(nix::libc::AF_NETLINK), Type::from(nix::libc::SOCK_RAW), Some(number.into()))?;
-        let descriptor = OwnedFd::from(opened);
-        socket::bind(descriptor.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
+        let descriptor = bound(protocol, 0)?;
         socket::setsockopt(&descriptor, sockopt::ReceiveTimeout, &TimeVal::seconds(ANSWER.as_secs().cast_signed()))?;
         // Kernels without it answer with a bare error number, which is enough.
         let _ = sys::enable_extended_acknowledgements(&descriptor);
@@ -183,6 +176,22 @@ impl NetlinkSocket {
         datagram.truncate(received);
         Ok(datagram)
     }
+}
+
+/// A socket in the namespace of the calling thread that hears the groups whose bits are set.
+pub(super) fn bound(protocol: Protocol, groups: u32) -> io::Result<OwnedFd> {
+    let number = match protocol {
+        Protocol::Route => nix::libc::NETLINK_ROUTE,
+        Protocol::Netfilter => nix::libc::NETLINK_NETFILTER,
+        Protocol::Generic => nix::libc::NETLINK_GENERIC,
+        Protocol::Xfrm => nix::libc::NETLINK_XFRM,
+    };
+    // Which closes it in other programs; nix knows no protocol of IPsec.
+    let opened =
+        Socket::new(Domain::from(nix::libc::AF_NETLINK), Type::from(nix::libc::SOCK_RAW), Some(number.into()))?;
+    let descriptor = OwnedFd::from(opened);
+    socket::bind(descriptor.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+    Ok(descriptor)
 }
 
 fn retrying(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {

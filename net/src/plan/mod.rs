@@ -19,7 +19,7 @@ pub(crate) use node::{balancer_place, node, overlays};
 pub(crate) use residents::Residents;
 pub(crate) use sandbox::{
     TRANSPORTS, bridge_name, bridges_in_use, leg_mtu, look_into, sandbox, sandbox_firewall, sandbox_firewall_ipv6,
-    transports_set,
+    transports_set, without_ipv6,
 };
 
 use std::collections::BTreeSet;

@@ -140,9 +140,14 @@ fn leg(
     veth(plan, &outer, &bridge_name, &inner, endpoint.mac, mtu, mode);
     if !endpoint.overlay {
         // Some frames end at the port itself, and the host would take their sender for its router.
-        plan.space(&Place::Host).sysctls.insert(format!("net/ipv6/conf/{port}/disable_ipv6"), "1".to_owned());
+        plan.space(&Place::Host).sysctls.insert(without_ipv6(&port), "1".to_owned());
     }
     Ok(())
+}
+
+/// The setting that is 1 for a link without IPv6.
+pub(crate) fn without_ipv6(link: &str) -> String {
+    format!("net/ipv6/conf/{link}/disable_ipv6")
 }
 
 /// The IPv6 side of a leg: on, in a namespace where it is off by default.
