@@ -383,3 +383,24 @@ fn a_demo_interrupted_while_it_sets_up_leaves_nothing() {
         directory.join("registry/data/docker/registry/v2/blobs").exists()
     });
 }
+
+#[test]
+fn a_task_whose_shim_is_killed_is_replaced() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    node.skep(&["service", "create", "-d", "--name", "s", "--restart-delay", "0s", "busybox", "sleep", "1000"]).ok();
+    wait_running(node, "s", 1);
+    let first = swarm::container_of(node, "s");
+    let init = node.skep(&["inspect", "--format", "{{.State.Pid}}", &first]).ok();
+    let status = fs::read_to_string(format!("/proc/{init}/status")).unwrap();
+    let shim = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap().trim().parse().unwrap();
+    assert!(skep_tests::leaks::belongs(shim, &node.run_root));
+    kill(Pid::from_raw(shim), Signal::SIGKILL).unwrap();
+    // Only the managers are asked: whoever looks at containers would heal it.
+    wait_until(Duration::from_secs(60), "another task to run", || {
+        let states = node.skep(&["service", "ps", "--format", "{{.CurrentState}}", "s"]).ok();
+        (states.contains("Failed") && states.contains("Running")).then_some(()).ok_or(states)
+    });
+    assert!(!Path::new(&format!("/proc/{init}/root")).exists(), "its program runs on");
+}

@@ -17,12 +17,12 @@ use skep_runtime::state::{ContainerState, HealthStatus, Status};
 use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 
 use super::template::Facts;
-use super::watch::Watched;
+use super::watch::{self, Watched};
 use super::{Machine, blocking, container, hooks, logs, of_net, of_runtime, remove, tunnel, waiting};
 use crate::host::hostname;
 use crate::ports::api_protocol;
 
-/// How long one wait for a change lasts at most; the agent then looks anyway.
+/// How often a shim is looked after whose end cannot be waited for: one that is killed writes nothing.
 const WAIT: Duration = Duration::from_secs(5);
 
 /// How long a task waits in silence for its networks.
@@ -37,14 +37,24 @@ pub(super) struct TaskController {
     task: Arc<Task>,
     /// Kept between waits, so that nothing that happens in between is missed.
     watched: tokio::sync::Mutex<Option<Arc<Watched>>>,
+    shim: Arc<Mutex<Shim>>,
     /// Held while the container is made or removed: whoever gives up waiting for the one still meets it at the other.
     /// True once it is not to be made any more.
     removed: Arc<Mutex<bool>>,
 }
 
+/// The process of the container's shim.
+#[derive(Clone, Copy, Default)]
+struct Shim {
+    /// At the last look.
+    seen: Option<i32>,
+    /// Its end was told, and is no news however long the container's state names it.
+    ended: Option<i32>,
+}
+
 impl TaskController {
     pub(super) fn new(machine: Arc<Machine>, task: Arc<Task>) -> Self {
-        Self { machine, task, watched: tokio::sync::Mutex::default(), removed: Arc::default() }
+        Self { machine, task, watched: tokio::sync::Mutex::default(), shim: Arc::default(), removed: Arc::default() }
     }
 
     /// Does something that blocks with the runtime and, if there is one, the container's id.
@@ -67,6 +77,16 @@ impl TaskController {
     /// The container's id, if there is one.
     async fn container(&self) -> Result<Option<String>, ExecutorError> {
         self.machine.looks.take(self.on_container(|_, id| Ok(id))).await
+    }
+
+    /// Returns when the shim may have ended.
+    async fn shim_ended(&self) {
+        let shim = || self.shim.lock().unwrap_or_else(PoisonError::into_inner);
+        let Shim { seen, ended } = *shim();
+        match seen.filter(|_| seen != ended) {
+            Some(pid) if watch::ended(pid).await.is_ok() => shim().ended = seen,
+            _ => tokio::time::sleep(WAIT).await,
+        }
     }
 
     /// Runs what comes before a container that runs is stopped. Returns the seconds that it then has to end; `None`: its own.
@@ -226,7 +246,7 @@ impl Controller for TaskController {
     }
 
     async fn observe(&self) -> Result<Observed, ExecutorError> {
-        let task = Arc::clone(&self.task);
+        let (task, shim) = (Arc::clone(&self.task), Arc::clone(&self.shim));
         let look = self.on_container(move |machine, id| {
             let Some(id) = id else { return Ok(Observed::default()) };
             let (record, state) = match machine.runtime.known_record(&id) {
@@ -234,6 +254,7 @@ impl Controller for TaskController {
                 Err(error) if error.is_not_found() => return Ok(Observed::default()),
                 Err(error) => return Err(of_runtime(error)),
             };
+            shim.lock().unwrap_or_else(PoisonError::into_inner).seen = state.shim.map(|shim| shim.pid);
             let has_health_check = record.resolved.health.is_some();
             let hooks_left = hooks::are_left(&machine.directory_of(&id), &task.spec.container);
             let ports = if record.resolved.ports.is_empty() { Vec::new() } else { ports(&machine.runtime, &id) };
@@ -246,8 +267,11 @@ impl Controller for TaskController {
         let mut watched = self.watched.lock().await;
         if let Some(current) = watched.as_ref().map(Arc::clone) {
             drop(watched);
-            tokio::time::timeout(WAIT, current.changed()).await.ok();
-            return;
+            // Cancel safe: both arms only wait.
+            return tokio::select! {
+                () = current.changed() => {}
+                () = self.shim_ended() => {}
+            };
         }
         // What happened before the first watch began is for the next look: this returns early.
         if let Ok(Some(id)) = self.container().await

@@ -1,4 +1,4 @@
-//! Waiting for containers' state files to change: one inotify(7) instance for all of them.
+//! Waiting for containers' state files to change, with one inotify(7) instance for all of them, and for their shims to end.
 //!
 //! Used by the controllers. What is seen is a hint; who waits looks for itself, and never waits for ever.
 
@@ -11,6 +11,9 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::net::unix::pipe::Receiver;
 use tokio::sync::Notify;
 
 /// Bytes of events read at once.
@@ -75,6 +78,19 @@ impl Drop for Watched {
     }
 }
 
+/// Returns when a process has ended.
+///
+/// # Errors
+/// At once where that cannot be waited for: before Linux 5.3 (pidfd_open(2)), or without a descriptor to spare.
+pub(super) async fn ended(pid: i32) -> io::Result<()> {
+    let process = match pidfd_open(Pid::from_raw(pid).ok_or(Errno::INVAL)?, PidfdFlags::empty()) {
+        Err(Errno::SRCH) => return Ok(()),
+        // It is waited for as a pipe is.
+        process => Receiver::from_owned_fd_unchecked(process?)?,
+    };
+    process.readable().await
+}
+
 /// Reads events for as long as the watcher lives, on a thread of its own.
 fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let inotify = shared.inotify.try_clone()?;
@@ -118,5 +134,17 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(30), watched.changed()).await.expect("no change was seen");
         drop(watched);
         assert!(watcher.shared.waiting.lock().unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn the_end_of_a_process_wakes_who_waits() {
+        let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
+        let pid = i32::try_from(child.id()).unwrap();
+        let mut waiting = std::pin::pin!(ended(pid));
+        tokio::time::timeout(Duration::from_millis(20), &mut waiting).await.expect_err("it runs");
+        child.kill().unwrap();
+        waiting.await.unwrap();
+        child.wait().unwrap();
+        ended(pid).await.unwrap();
     }
 }
