@@ -22,7 +22,7 @@ TEST := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.ci/rustc" $(CARGO) test --locked --w
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help deps deps-bench build man demo sim sim-managers test test-vm fuzz check bench apparmor-profile clean
+.PHONY: help deps deps-bench build man demo sim sim-managers test test-vm fuzz check bench order apparmor-profile clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -82,6 +82,12 @@ bench: build ## against docker, podman, crun and runc, and what is promised; a p
 	install -D -t "$(TARGET)/bench/examples" "$(dir $(RELEASE))examples/"{writes,changes}
 	SKEP_BIN="$(TARGET)/bench/skep" $(if $(ROUNDS),SKEP_BENCH_ROUNDS=$(ROUNDS)) $(if $(MIB),SKEP_BENCH_MIB=$(MIB)) \
 		"$(TARGET)/$(TRIPLE)/debug/skep-bench" $(ONLY)
+
+order: deps ## find out anew which functions are used together, for the linker to lay them side by side: before a release
+	$(CARGO) build --locked -p skep-tests --bin skep-order
+	SKEP_LINK_MAP="$(RELEASE).map" $(BUILD) -p skep-cli
+	SKEP_BIN="$(RELEASE)" "$(TARGET)/$(TRIPLE)/debug/skep-order" "$(RELEASE).map" cli/hot.txt
+	@$(MAKE) --no-print-directory build
 
 apparmor-profile: ## compile the profile of containers anew, with Debian's package apparmor
 	apparmor_parser --skip-cache --skip-kernel-load --kernel-features /etc/apparmor.d/abi/kernel-5.4-vanilla --ofile runtime/src/kernel/lsm/docker-default.bin runtime/src/kernel/lsm/docker-default
