@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use skep_tests::namespace::Namespace;
 use skep_tests::program::run;
 use skep_tests::{Lab, Node, dns, swarm, wait_until};
@@ -120,7 +120,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         }
     }
     print(&ways);
-    after_many(&ways[1])?;
+    after_many(near, &ways[1], rounds)?;
     tunnels(&lab, rounds)?;
     names(near)?;
     among_many(&lab, &ways[1], rounds)
@@ -176,16 +176,22 @@ fn print(ways: &[Way]) {
     }
 }
 
-/// Whether connections that have ended stand in the way of new ones.
-fn after_many(way: &Way) -> Result<()> {
-    let (mut made, begun) = (0, Instant::now());
-    while made < MANY && begun.elapsed() < LIMIT {
-        made += way.load(true, "5")?.1;
+/// Whether connections that have ended stand in the way of new ones. Each round begins with a node that tracks none.
+fn after_many(node: &Node, way: &Way, rounds: usize) -> Result<()> {
+    let mut parts = Vec::new();
+    for _ in 0..rounds {
+        let others = std::fs::read_dir(node.run_root.join("netns"))?.map(|entry| Ok(entry?.path()));
+        for net in others.chain([Ok(node.namespace.net.clone())]).collect::<Result<Vec<_>>>()? {
+            tool(&Namespace { net, uts: node.namespace.uts.clone() }, "conntrack --flush")?;
+        }
+        let ((before, mut made), begun) = (way.load(true, "1")?, Instant::now());
+        while made < MANY && begun.elapsed() < LIMIT {
+            made += way.load(true, LOAD_S)?.1;
+        }
+        ensure!(made >= MANY, "only {made} connections were made within a minute");
+        parts.push(way.load(true, "1")?.0 / before);
     }
-    let took = begun.elapsed().as_secs();
-    let (after, _) = way.load(true, LOAD_S)?;
-    let before = median(&way.loads[0]);
-    println!("{}: {after:.0} new ones a second after {made} within {took} s ({:.2}, ≥1)", way.name, after / before);
+    println!("{}: after {MANY} connections, {:.2} of the new ones before them (≥1)", way.name, median(&parts));
     Ok(())
 }
 
