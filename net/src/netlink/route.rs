@@ -5,6 +5,7 @@
 //! which something changed is asked for again, which rtnetlink itself does not do.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -662,7 +663,7 @@ pub(crate) fn change_forwarding(
 }
 
 /// An entry of a bridge that it has not learned, and will not forget.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FixedEntry {
     pub(crate) bridge: u32,
     /// Where it leads: a port, or the bridge itself.
@@ -670,8 +671,8 @@ pub(crate) struct FixedEntry {
     pub(crate) mac: [u8; 6],
 }
 
-/// Those of all bridges of the namespace; the links' own addresses are among them.
-pub(crate) fn fixed_entries(socket: &RouteSocket) -> io::Result<Vec<FixedEntry>> {
+/// Those of all bridges of the namespace, once for all VLANs; the links' own addresses are among them.
+pub(crate) fn fixed_entries(socket: &RouteSocket) -> io::Result<BTreeSet<FixedEntry>> {
     let parse = |packet| {
         let Packet::NewNeighbour(message) = packet else { return None };
         let (mut bridge, mut mac) = (None, None);
@@ -687,7 +688,7 @@ pub(crate) fn fixed_entries(socket: &RouteSocket) -> io::Result<Vec<FixedEntry>>
     };
     let mut question = NeighbourMessage::default();
     question.header.family = AddressFamily::Bridge;
-    socket.list(&Packet::GetNeighbour(question), parse)
+    socket.list(&Packet::GetNeighbour(question), parse).map(BTreeSet::from_iter)
 }
 
 /// Makes a bridge forget that a MAC address is behind one of its ports.

@@ -30,6 +30,8 @@ pub(crate) struct Vigil {
     /// And since when.
     notices: Option<(Notices, Instant)>,
     whole: Shares,
+    /// So was the host's own namespace.
+    is_host_whole: bool,
 }
 
 /// One look.
@@ -46,7 +48,7 @@ impl Vigil {
     pub(super) fn listen(&mut self) -> &mut Self {
         if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > TRUST) {
             let opened = Notices::open().inspect_err(|failure| tracing::debug!(%failure, "no changes are announced"));
-            *self = Self { notices: opened.ok().map(|notices| (notices, Instant::now())), whole: Shares::new() };
+            *self = Self { notices: opened.ok().map(|notices| (notices, Instant::now())), ..Self::default() };
         }
         self
     }
@@ -64,16 +66,18 @@ impl Vigil {
         let spared = spared.map(|(place, _)| place.clone()).collect();
         // The host's own may have a number, too.
         let numbers: BTreeSet<Option<i32>> = shares.values().map(|(number, _)| Some(*number)).collect();
-        Round { with_ports: stirred.routing.is_subset(&numbers), shares, spared }
+        Round { with_ports: self.is_host_whole && stirred.routing.is_subset(&numbers), shares, spared }
     }
 
     /// The look has found that it takes `ops`.
     pub(super) fn end(&mut self, round: Round, desired: &Plan, ops: &[Op]) {
-        self.whole = round.shares;
+        (self.whole, self.is_host_whole) = (round.shares, true);
         let parts = Parts::new(None, desired);
         for op in ops {
-            if let Part::Leg(name, _) | Part::Other(name) = parts.of(op) {
-                self.whole.remove(&Place::Named(name));
+            match parts.of(op) {
+                Part::Leg(name, _) | Part::Other(name) => _ = self.whole.remove(&Place::Named(name)),
+                Part::Host => self.is_host_whole = false,
+                Part::Network(_) => {}
             }
         }
     }

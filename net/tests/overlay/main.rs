@@ -11,6 +11,7 @@ mod common;
 mod guard;
 mod idle;
 mod ipv6;
+mod repairs;
 mod subnets;
 mod transports;
 
@@ -431,107 +432,6 @@ fn leave(nodes: &[Node; 2]) {
         assert_eq!(std::fs::read_dir(node.net.paths().namespaces()).unwrap().count(), 0);
         assert_eq!(std::fs::read_dir(node.net.paths().run_root.join("dns")).unwrap().count(), 0);
     }
-}
-
-#[test]
-fn applying_again_does_nothing_and_damage_is_repaired() {
-    on_a_host(|| {
-        let (_machine, nodes, tasks) = running();
-        let node = &nodes[0];
-        let wanted = intent(&nodes, node, &TASKS);
-        let report = node.run(|net| net.apply_node(&wanted)).unwrap();
-        assert_eq!(report.operations, 0);
-        let _servers = serve(&tasks);
-        ask_patiently(None, node.address, 8080);
-        inside(&node.path, "nft", &["flush ruleset"]);
-        inside(&node.path, "ip", &["link", "del", "skep_gwbridge"]);
-        inside(&node.net.paths().namespace("ingress_sbox"), "nft", &["flush table ip skep"]);
-        let overlay = node.net.paths().namespace("1-app0000000");
-        inside(&overlay, "ip", &["link", "del", "vxlan0"]);
-        inside(&tasks[0].namespace, "ip", &["link", "del", "eth0"]);
-        // That is the container's own affair.
-        inside(&tasks[1].namespace, "ip", &["route", "replace", "default", "dev", "eth0"]);
-        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().operations > 0);
-        ask_patiently(None, node.address, 8080);
-        assert_eq!(spread(4, || ask(node.address, 8080).unwrap()), half_each(4));
-        ask_patiently(Some(&tasks[0].namespace), app(5), 80);
-        apply(&nodes, &TASKS);
-        assert_eq!(
-            inside(&tasks[1].namespace, "ip", &["route", "show", "default"]).trim(),
-            "default dev eth0 scope link"
-        );
-        let report = node.run(|net| net.apply_node(&wanted)).unwrap();
-        assert_eq!(report.operations, 0);
-        leave_quietly(&nodes);
-    });
-}
-
-#[test]
-fn a_container_is_looked_at_when_something_has_changed_there() {
-    on_a_host(|| {
-        let (_machine, nodes, tasks) = running();
-        let (node, own) = (&nodes[0], &tasks[0].namespace);
-        let repair = || node.run(|net| net.apply_node(&intent(&nodes, node, &TASKS))).unwrap().operations;
-        let outward = inside(own, "ip", &["-o", "link", "show", &tasks[0].endpoints.last().unwrap().interface]);
-        let index = outward.split_once("@if").unwrap().1.split(':').next().unwrap().to_owned() + ":";
-        let links = inside(&node.path, "ip", &["-o", "link"]);
-        let port = links.lines().find_map(|line| line.strip_prefix(&index)).unwrap().split('@').next().unwrap().trim();
-        let damage = |place: &Path, words: &str| {
-            assert_eq!([repair(), repair(), repair()], [0; 3], "before {words}");
-            let words: Vec<&str> = words.split(' ').collect();
-            inside(place, words[0], &words[1..]);
-            repair()
-        };
-        for (place, words) in [
-            (own, "ip -4 address flush dev eth0"),
-            (own, "ip link set eth0 mtu 1300"),
-            (own, "ip link del eth0"),
-            (own, "ip -4 rule del priority 10"),
-            (own, "nft flush ruleset"),
-            (own, "sysctl -w net.ipv4.conf.eth0.rp_filter=1 net.ipv4.conf.eth1.rp_filter=1"),
-            (&node.path, &format!("ip link set {port} nomaster")),
-            (&node.path, &format!("bridge link set dev {port} state 0")),
-            (&node.path, &format!("ip link del {port}")),
-        ] {
-            assert_ne!(damage(place, words), 0, "{words}");
-        }
-        // Of which the kernel announces nothing.
-        assert_eq!(damage(own, "sysctl -w net.ipv4.fwmark_reflect=0"), 0);
-        let findings = node.run(|net| net.examine(false)).unwrap();
-        assert!(findings.iter().any(|finding| finding.problem.contains("fwmark_reflect")), "{findings:?}");
-        // More than the kernel keeps for anybody.
-        let noise = "for i in $(seq 5000); do echo link set lo mtu $((60000 + i)); done | ip -batch -";
-        inside(&node.path, "sh", &["-c", noise]);
-        assert_eq!(repair(), 1);
-        leave_quietly(&nodes);
-    });
-}
-
-#[test]
-fn a_bridge_that_is_told_to_lose_frames_is_put_right() {
-    on_a_host(|| {
-        let (_machine, nodes, tasks) = running();
-        let _servers = serve(&tasks);
-        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace("1-app0000000"));
-        let repair = || node.run(|net| net.apply_node(&intent(&nodes, node, &TASKS))).unwrap().operations;
-        let [own, remote] = [4, 5].map(|last| skep_net::mac_of(app(last)));
-        let outward = tasks[0].endpoints.last().unwrap().mac;
-        let damages = [
-            (&overlay, "link set dev vxlan0 state 0".to_owned()),
-            (&overlay, "link set dev vxlan0 learning off flood off".to_owned()),
-            (&overlay, format!("fdb replace {own} dev vxlan0 master static sticky")),
-            (&overlay, format!("fdb replace {remote} dev br0 self permanent")),
-            (&node.path, format!("fdb replace {outward} dev skep_gwbridge self permanent")),
-        ];
-        for (place, damage) in damages {
-            inside(place, "bridge", &damage.split(' ').collect::<Vec<_>>());
-            assert_eq!([repair(), repair()], [1, 0], "{damage}");
-            ask_patiently(Some(&tasks[0].namespace), app(5), 80);
-        }
-        inside(&overlay, "bridge", &["fdb", "add", "02:00:00:00:00:01", "dev", "vxlan0", "master", "static"]);
-        assert_eq!(repair(), 0, "that is nobody of ours");
-        leave_quietly(&nodes);
-    });
 }
 
 fn leave_quietly(nodes: &[Node; 2]) {
