@@ -62,7 +62,7 @@ pub(super) fn turned_round(spec: &ServiceSpec) -> Option<String> {
         _ if spec.task.as_ref().is_some_and(|task| task.single) => "--single".to_owned(),
         Some(port) => format!("host port {}, which a node has once", port.published_port),
         None if placement.is_some_and(|placement| placement.max_replicas_per_node > 0) => {
-            "--replicas-max-per-node while the nodes have no place to spare".to_owned()
+            "--replicas-max-per-node once all places on the nodes are taken".to_owned()
         }
         None => return None,
     };
