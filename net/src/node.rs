@@ -5,7 +5,8 @@
 //! not see.
 //!
 //! There are three ways, each for what the one before cannot do: an [`Excerpt`] for backends and services, without a look at
-//! the kernel; the whole plan compared with the last one, with a look at the namespaces that differ; and a look at everything.
+//! the kernel; the whole plan compared with the last one, with a look at the namespaces that differ; and a look at everything
+//! but the containers that the [`Vigil`] spares.
 
 mod connections;
 mod excerpt;
@@ -261,7 +262,7 @@ impl Net {
         ops.iter().all(|op| unsettled.contains(&op.place())).then_some(began)
     }
 
-    /// What is planned, and what it takes for all of it to be so. Changes nothing.
+    /// What is planned, and what it takes for all of it to be so. Changes nothing, but that the `vigil` has namespaces numbered.
     pub(crate) fn look(&self, state: &State, vigil: &mut Vigil, linux: &mut Linux) -> Result<(Plan, Vec<Op>)> {
         let (desired, mut scope) = self.desired(state, linux)?;
         let round = vigil.begin(&self.paths, &desired);

@@ -1,7 +1,7 @@
 //! Netlink: links, addresses, routes and neighbours through rtnetlink; a small blocking socket and
-//! codec of our own for nftables and IPVS.
+//! codec of our own for nftables and IPVS; the kernel's notices of changes.
 //!
-//! Used by observe and apply only. The own codec knows only the attributes that are used: kernels
+//! Used by what looks at the kernel or changes it, never by plans. The own codec knows only the attributes that are used: kernels
 //! from 4.18 on differ in the others.
 
 pub(crate) mod notices;

@@ -18,7 +18,7 @@ use crate::netlink::{NetlinkSocket, Protocol};
 use crate::parts::{Part, Parts};
 use crate::plan;
 
-/// All are looked at so often none the less: not of all their settings changes are announced.
+/// All are looked at so often none the less: some settings, `fwmark_reflect` for one, change unannounced.
 const TRUST: Duration = Duration::from_secs(600);
 
 /// Containers' namespaces with their numbers, and what is planned for each.
@@ -27,8 +27,9 @@ type Shares = BTreeMap<Place, (i32, Plan)>;
 /// What is known between looks. The default spares nobody.
 #[derive(Debug, Default)]
 pub(crate) struct Vigil {
-    /// And since when.
+    /// With the moment at which listening began.
     notices: Option<(Notices, Instant)>,
+    /// Those that were as planned at the last look.
     whole: Shares,
     /// So was the host's own namespace.
     is_host_whole: bool,
