@@ -68,8 +68,9 @@ fn a_container_is_looked_at_when_something_has_changed_there() {
         ] {
             assert_ne!(damage(place, words), 0, "{words}");
         }
-        // Of which the kernel announces nothing.
-        assert_eq!(damage(own, "sysctl -w net.ipv4.fwmark_reflect=0"), 0);
+        // Of which the kernel announces nothing. Of each new link it does, seconds later, that its IPv6 address is no duplicate:
+        // a few looks may be for that.
+        assert!((0..20).any(|_| damage(own, "sysctl -w net.ipv4.fwmark_reflect=0") == 0), "it is never spared");
         let findings = node.run(|net| net.examine(false)).unwrap();
         assert!(findings.iter().any(|finding| finding.problem.contains("fwmark_reflect")), "{findings:?}");
         // More than the kernel keeps for anybody.
