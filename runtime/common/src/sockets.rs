@@ -40,9 +40,20 @@ fn parse(text: &str) -> impl Iterator<Item = Socket> {
     text.lines().skip(1).filter_map(parse_line)
 }
 
+/// How many connections of both families there are, from /proc/net/snmp (`tcpCurrEstab` of RFC 4022).
+fn established(counters: &str) -> Option<u64> {
+    let mut lines = counters.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_ascii_whitespace);
+    let (_, count) = lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "CurrEstab")?;
+    count.parse().ok()
+}
+
 /// Connections that others have made to servers where this process is; those over its loopback are its own.
 pub fn served_connections(pid: i32) -> usize {
     let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
+    // For its list the kernel goes through one table for all namespaces, ten milliseconds where that is empty.
+    if established(&read("snmp")) == Some(0) {
+        return 0;
+    }
     let all: Vec<Socket> = ["tcp", "tcp6"].iter().flat_map(|name| parse(&read(name)).collect::<Vec<_>>()).collect();
     let listening: BTreeSet<u16> =
         all.iter().filter(|socket| socket.state == LISTENING).map(|socket| socket.port).collect();
@@ -97,6 +108,7 @@ mod tests {
         let datagrams = UdpSocket::bind("[::]:0").unwrap();
         assert!(is_listened_on(datagrams.local_addr().unwrap().port(), PortProtocol::Udp));
         let _client = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        assert!(established(&fs::read_to_string("/proc/self/net/snmp").unwrap()).unwrap() >= 2);
         assert_eq!(served_connections(std::process::id().cast_signed()), 0);
     }
 
