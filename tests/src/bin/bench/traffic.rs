@@ -31,6 +31,8 @@ const SERVICES: usize = 1000;
 const STARTED: Duration = Duration::from_secs(600);
 /// Of one container, within a second.
 const QUESTIONS: u32 = 10_000;
+/// Where br_netfilter is loaded, or built in, this is 1 in every new namespace.
+const BRIDGED_TO_RULES: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 const RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 
 /// A way to the server.
@@ -109,6 +111,24 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     for way in &ways {
         wait_until(LIMIT, way.name, || way.load(true, "1").map(drop).map_err(|error| error.to_string()));
     }
+    compare(&mut ways, rounds)?;
+    if std::path::Path::new(BRIDGED_TO_RULES).exists() {
+        let set = |value| [near, far].iter().try_for_each(|node| show_bridged_to_rules(&node.namespace, value));
+        print!("\nAgain as on a kernel without br_netfilter, which shows bridged frames to the rules for routed ones:");
+        set("0")?;
+        compare(&mut ways, rounds)?;
+        set("1")?;
+        println!();
+    }
+    after_many(near, &ways[1], rounds)?;
+    tunnels(&lab, rounds)?;
+    names(near)?;
+    among_many(&lab, &ways[1], rounds)
+}
+
+/// Prints what the ways make of so many rounds.
+fn compare(ways: &mut [Way], rounds: usize) -> Result<()> {
+    ways.iter_mut().for_each(|way| way.loads = Default::default());
     for round in 0..rounds {
         let count = ways.len();
         for turn in 0..count {
@@ -119,11 +139,12 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
             }
         }
     }
-    print(&ways);
-    after_many(near, &ways[1], rounds)?;
-    tunnels(&lab, rounds)?;
-    names(near)?;
-    among_many(&lab, &ways[1], rounds)
+    print(ways);
+    Ok(())
+}
+
+fn show_bridged_to_rules(at: &Namespace, value: &'static str) -> Result<()> {
+    at.inside(move || Ok(std::fs::write(BRIDGED_TO_RULES, value)?))
 }
 
 /// The least that it takes, on a node without any rule of ours: port 8081 leads to a server in a namespace of its own, with no
@@ -301,7 +322,7 @@ fn bridged_by_hand(node: &Node, other: &Node, number: u8) -> Result<Namespace> {
         tool(at, line)?;
     }
     // Not every kernel shows bridged frames to rules.
-    wire.inside(|| Ok(std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0").ok()))?;
+    show_bridged_to_rules(&wire, "0").ok();
     Ok(inside)
 }
 
