@@ -62,7 +62,7 @@ fn intent(networks: &[Overlay; 2], services: u32) -> Result<NodeIntent, Box<dyn 
                 protocol: PortProtocol::Tcp,
                 masquerade: false,
             };
-            intent.services.push(ServiceIntent {
+            intent.services.push(Arc::new(ServiceIntent {
                 id: service_id(service)?,
                 name: format!("service-{service}"),
                 aliases: Vec::new(),
@@ -71,7 +71,7 @@ fn intent(networks: &[Overlay; 2], services: u32) -> Result<NodeIntent, Box<dyn 
                 balance: Balance::default(),
                 idle_seconds: None,
                 ports: if ingress { vec![port] } else { Vec::new() },
-            });
+            }));
             for backend in 0..BACKENDS {
                 intent.endpoints.push(endpoint(network, service, 4096 + service * BACKENDS + backend)?);
             }

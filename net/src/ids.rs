@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use skep_common::names;
@@ -14,8 +15,8 @@ macro_rules! id_type {
     ($(#[$meta:meta])* $name:ident, $kind:literal) => {
         $(#[$meta])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
-        pub struct $name(String);
+        #[serde(try_from = "String")]
+        pub struct $name(Arc<str>);
 
         impl $name {
             /// Checks and wraps an id.
@@ -24,7 +25,7 @@ macro_rules! id_type {
             /// [`Error::InvalidName`] unless it matches `[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}`.
             pub fn new(id: impl Into<String>) -> Result<Self> {
                 let id = id.into();
-                if is_name(&id) { Ok(Self(id)) } else { Err(Error::InvalidName { kind: $kind, value: id }) }
+                if is_name(&id) { Ok(Self(id.into())) } else { Err(Error::InvalidName { kind: $kind, value: id }) }
             }
 
             /// The id as text.
@@ -55,7 +56,7 @@ macro_rules! id_type {
 
         impl From<$name> for String {
             fn from(id: $name) -> Self {
-                id.0
+                id.as_str().to_owned()
             }
         }
     };

@@ -370,9 +370,9 @@ pub struct NodeIntent {
     /// Everybody on these overlays, here and elsewhere. Those that one intent shares with the one before cost next to nothing.
     #[serde(default)]
     pub endpoints: Vec<Arc<OverlayEndpoint>>,
-    /// Services on these overlays.
+    /// Services on these overlays; of them the same holds.
     #[serde(default)]
-    pub services: Vec<ServiceIntent>,
+    pub services: Vec<Arc<ServiceIntent>>,
     /// The other nodes on encrypted overlays. `None` while the keys are not known: those in the kernel stay. **On no disk.**
     #[serde(skip)]
     pub sealed: Option<Vec<SealedPeer>>,
@@ -400,7 +400,7 @@ impl NodeIntent {
     pub(crate) fn without_strays(&self) -> Self {
         let mut listed: BTreeMap<&NetworkId, Vec<_>> = self.networks.iter().map(|it| (&it.id, Vec::new())).collect();
         let services = self.services.iter().filter(|service| listed.contains_key(&service.network));
-        let mut services: Vec<ServiceIntent> = services.cloned().collect();
+        let mut services: Vec<Arc<ServiceIntent>> = services.cloned().collect();
         services.sort_by(|one, other| one.key().cmp(&other.key()));
         for run in self.endpoints.chunk_by(|one, next| one.network == next.network) {
             if let Some(on_it) = run.first().and_then(|first| listed.get_mut(&first.network)) {
@@ -441,7 +441,7 @@ impl NodeIntent {
     }
 
     /// A service on a network, in an intent without strays.
-    pub(crate) fn service(&self, network: &NetworkId, id: &ServiceId) -> Option<&ServiceIntent> {
+    pub(crate) fn service(&self, network: &NetworkId, id: &ServiceId) -> Option<&Arc<ServiceIntent>> {
         self.services.get(self.services.binary_search_by(|service| service.key().cmp(&(network, id))).ok()?)
     }
 
@@ -508,7 +508,7 @@ impl NodeIntent {
 
     fn validate_services(&self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
         let refuse = |service: &ServiceIntent, reason: &str| invalid(&format!("service {}", service.name), reason);
-        let repeated = twice(self.services.iter().map(ServiceIntent::key).collect());
+        let repeated = twice(self.services.iter().map(|service| service.key()).collect());
         let mut published = BTreeSet::new();
         for service in &self.services {
             let Some(network) = networks.get(&service.network) else {

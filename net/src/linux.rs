@@ -553,6 +553,8 @@ impl Linux {
     ) -> Result<()> {
         let socket = self.socket(place, Protocol::Netfilter)?;
         let failed = |source| Error::Firewall { place: place.to_string(), detail: "some rules".to_owned(), source };
+        // Where only elements differ it stays, whatever it is. To ask for it is to list all chains.
+        let digest = digest.or_else(|| Some(before.digest()).filter(|digest| *digest == ruleset.digest()));
         let digest = digest.map_or_else(|| table::digest(socket, ruleset.layer), |known| Ok(Some(known)));
         match digest.map_err(failed)? {
             Some(digest) if change::change(socket, digest, before, ruleset) => Ok(()),

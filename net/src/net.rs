@@ -32,6 +32,7 @@ use crate::netlink::route;
 use crate::netns::outside_of_event_loops;
 use crate::nft::foreign;
 use crate::node::{Applied, Cutter, Vigil};
+use crate::plan::Share;
 use crate::results::{Backend, Sandbox};
 use crate::state::{self, SandboxRecord, State};
 use crate::store::{NetworkDefinition, NetworkStore};
@@ -42,6 +43,14 @@ use crate::{apply, firewalld, names, netns, observe, plan, ports, resolve};
 /// namespace and thereby the links meanwhile, by default for a hundred seconds, and a bridge has 1,023 ports. A program that ends
 /// right after it has hung up leaves one, as the peer delays that word by longer than it takes to remove the addresses.
 const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
+
+/// How it stands with the rules that containers share, while one comes or goes.
+enum Shared {
+    /// Its [`Share`] is added, or taken out.
+    Amended,
+    /// They are to be planned whole and compared with the kernel's. This is what there was before, where nobody has changed it.
+    Known(Plan),
+}
 
 /// The networks of one machine (or of one of the nodes on it).
 #[derive(Debug, Clone)]
@@ -56,6 +65,8 @@ pub struct Net {
     pub(crate) cutter: Arc<Cutter>,
     pub(crate) vigil: Arc<Mutex<Vigil>>,
     records: Arc<Cache<SandboxRecord>>,
+    /// All of them, for as long as none is replaced.
+    all_records: Arc<Cache<Vec<Arc<SandboxRecord>>>>,
     /// What their files are called.
     record_names: Arc<Cache<Vec<String>>>,
     /// What lists show of them, for processes that need no more.
@@ -82,6 +93,7 @@ impl Net {
             cutter: Arc::default(),
             vigil: Arc::default(),
             records: Arc::default(),
+            all_records: Arc::default(),
             record_names: Arc::default(),
             listed: Arc::default(),
         })
@@ -115,7 +127,12 @@ impl Net {
 
     /// The same for who knows the node's record.
     pub(crate) fn state_without_node(&self) -> Result<State> {
-        let state = State::new(&self.paths, self.networks.list()?, self.connected()?);
+        self.state_of(&self.connected()?)
+    }
+
+    /// The same as if there were no other containers than these.
+    fn state_of(&self, records: &[Arc<SandboxRecord>]) -> Result<State> {
+        let state = State::new(&self.paths, self.networks.list()?, records);
         Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
     }
 
@@ -209,23 +226,29 @@ impl Net {
             true => State { alone, ..State::default() },
             false => State { way_out_mtu: observe::way_out_mtu(), ..self.state()? },
         };
-        let had = previous.iter().flat_map(|record| &record.sandbox.endpoints).map(|leg| &leg.network);
-        let known = self.known(&state, intent.endpoints.iter().map(|endpoint| endpoint.network.id()).chain(had));
         state.sandboxes.remove(&intent.id);
         let mut intent = intent.clone();
         intent.dns = intent.dns.or(previous.as_ref().and_then(|record| record.intent.dns));
         let sandbox = resolve::resolve(&state, &self.paths, &intent, previous.as_ref())?;
-        let record =
-            SandboxRecord { version: state::VERSION, intent, sandbox: Arc::new(sandbox), closed: false, alone };
-        let id = record.intent.id.clone();
+        let (sandbox, first) = (Arc::new(sandbox), previous.is_none());
+        let record = SandboxRecord { version: state::VERSION, intent, sandbox, closed: false, alone, first };
+        let (id, record) = (record.intent.id.clone(), Arc::new(record));
         files::store_volatile(&self.paths.sandbox(&id), &record)?;
-        state.sandboxes.insert(id.clone(), Arc::new(record.clone()));
-        match self.make(&state, &record, previous.as_ref(), &known) {
+        let mut linux = Linux::new(&self.paths);
+        // Where no agent looks at everything, what others have damaged is found by who comes next.
+        let is_trusted = !alone && self.is_looked_after();
+        let share = is_trusted.then(|| Share::of(&state, &record, state.sandboxes.values().cloned())).flatten();
+        let shared = match share.filter(|share| amend(&mut linux, &share.add())) {
+            Some(_) => Shared::Amended,
+            None => self.known(&state, previous.as_ref(), &record),
+        };
+        state.sandboxes.insert(id.clone(), Arc::clone(&record));
+        match self.make(&state, &record, previous.as_ref(), &shared, &mut linux) {
             Ok(()) => {
-                self.write_local_names(&state, previous.iter().chain([&record]))?;
+                self.write_local_names(&state, previous.iter().chain([&*record]))?;
                 drop(lock);
                 firewalld::let_through(&plan::bridges_in_use(&state));
-                Ok(Arc::unwrap_or_clone(record.sandbox))
+                Ok(Sandbox::clone(&record.sandbox))
             }
             Err(failure) => {
                 state.sandboxes.remove(&id);
@@ -239,13 +262,17 @@ impl Net {
 
     /// Takes back a change that failed half way: what was connected before stays so.
     fn undo(&self, mut state: State, record: &SandboxRecord, previous: Option<SandboxRecord>) -> Result<()> {
-        let Some(previous) = previous else { return self.unmake(&state, record, &Plan::default()) };
+        let (unknown, mut linux) = (Shared::Known(Plan::default()), Linux::new(&self.paths));
+        let Some(previous) = previous else {
+            self.unmake(&state, record, &unknown, &mut linux)?;
+            return self.write_local_names(&state, std::iter::once(record));
+        };
         // Should this be killed, its end has to look for what the change has made among others.
-        let previous = SandboxRecord { alone: record.alone, ..previous };
+        let previous = SandboxRecord { alone: record.alone, first: false, ..previous };
         let id = previous.intent.id.clone();
         files::store_volatile(&self.paths.sandbox(&id), &previous)?;
         state.sandboxes.insert(id, Arc::new(previous.clone()));
-        self.make(&state, &previous, Some(record), &Plan::default())
+        self.make(&state, &previous, Some(record), &unknown, &mut linux)
     }
 
     /// Takes a container's network away. Nothing there is fine.
@@ -265,15 +292,31 @@ impl Net {
         let _lock = self.paths.hold()?;
         let own = match load::<SandboxRecord>(record)? {
             Some(own) if own.alone => return self.unmake_alone(id),
-            Some(own) => own,
+            Some(own) => Arc::new(own),
             // A connect that was killed at its first steps may have left a namespace, and the beginning of a record.
             None if self.namesake(id)?.is_none() => return self.unmake_alone(id),
             None => return Ok(remove_replaced(record)?),
         };
-        let mut state = self.state()?;
-        let known = self.known(&state, own.sandbox.endpoints.iter().map(|leg| &leg.network));
-        state.sandboxes.remove(id);
-        self.unmake(&state, &own, &known)
+        let (bare, mut linux) = (State { node: self.node()?, ..self.state_of(&[])? }, Linux::new(&self.paths));
+        let names = self.record_names()?;
+        let others = names.iter().filter_map(|name| load(&self.paths.sandboxes().join(name)).ok()?);
+        let all_others = || -> Result<State> {
+            let mut state = State { node: bare.node.clone(), ..self.state_without_node()? };
+            state.sandboxes.remove(id);
+            Ok(state)
+        };
+        // Outside of a swarm nobody else looks at everything.
+        let share = bare.node.as_ref().and_then(|_| Share::of(&bare, &own, others));
+        if share.is_some_and(|share| amend(&mut linux, &share.remove())) {
+            self.unmake(&bare, &own, &Shared::Amended, &mut linux)?;
+            if !self.may_be_named(&bare, &own) {
+                return Ok(());
+            }
+            return self.write_local_names(&all_others()?, std::iter::once(&*own));
+        }
+        let state = all_others()?;
+        self.unmake(&state, &own, &self.known(&state, Some(&own), &own), &mut linux)?;
+        self.write_local_names(&state, std::iter::once(&*own))
     }
 
     /// Leads the container's 127.0.0.11:53 to these ports on 127.0.0.11 in its own namespace.
@@ -355,7 +398,11 @@ impl Net {
     }
 
     /// Of the records that this process has read before, only those are read again that were replaced.
-    fn connected(&self) -> Result<Vec<Arc<SandboxRecord>>> {
+    fn connected(&self) -> Result<Arc<Vec<Arc<SandboxRecord>>>> {
+        self.all_records.get(&self.paths.sandboxes(), |_| self.read_connected())
+    }
+
+    fn read_connected(&self) -> Result<Vec<Arc<SandboxRecord>>> {
         let read = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
         let mut records = Vec::new();
         for record in self.records.get_each(&self.paths.sandboxes(), &self.record_names()?, read) {
@@ -416,23 +463,42 @@ impl Net {
         Ok(self.connected_ids()?.into_iter().find(|other| other != id && names::sandbox_namespace(other) == name))
     }
 
-    /// What there should be in the namespaces that others share with somebody on these networks.
-    fn known<'a>(&self, state: &State, networks: impl Iterator<Item = &'a NetworkId>) -> Plan {
-        let mut known = Plan::default();
-        for network in networks {
-            known.space(&state.overlay_place(network));
+    /// What there should be in the namespaces that others share with a container, which was as `before` and is not in the `state`.
+    fn known(&self, state: &State, before: Option<&SandboxRecord>, record: &SandboxRecord) -> Shared {
+        let (mut state, mut known) = (state.clone(), Plan::default());
+        state.sandboxes.extend(before.map(|before| (before.intent.id.clone(), Arc::new(before.clone()))));
+        for leg in before.into_iter().chain([record]).flat_map(|record| &record.sandbox.endpoints) {
+            known.space(&state.overlay_place(&leg.network));
         }
-        self.plan_host(state, &mut known, &mut Scope::new());
-        known
+        self.plan_host(&state, &mut known, &mut Scope::new());
+        Shared::Known(known)
     }
 
-    /// Makes a sandbox as recorded; `known` is what there was before, where nobody has changed it.
+    /// What there is within the scope, to which the shared rules are added unless they are done.
+    fn observe(
+        &self,
+        state: &State,
+        shared: &Shared,
+        desired: &mut Plan,
+        mut scope: Scope,
+        linux: &mut Linux,
+    ) -> Result<Plan> {
+        keep_shared(&scope, desired);
+        let Shared::Known(known) = shared else { return observe::observe(linux, &scope, desired, Plan::default()) };
+        self.plan_host(state, desired, &mut scope);
+        let mut observed = observe::observe(linux, &scope, desired, Plan::default())?;
+        observed.recognise(known);
+        Ok(observed)
+    }
+
+    /// Makes a sandbox as recorded.
     fn make(
         &self,
         state: &State,
         record: &SandboxRecord,
         previous: Option<&SandboxRecord>,
-        known: &Plan,
+        shared: &Shared,
+        linux: &mut Linux,
     ) -> Result<()> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         if let Some(previous) = previous {
@@ -444,24 +510,20 @@ impl Net {
             scope.remove(&Place::Named(names::sandbox_namespace(&record.intent.id)));
         }
         let joined: Vec<Place> = desired.places.keys().filter(|place| is_overlay(place)).cloned().collect();
-        keep_shared(&scope, &mut desired);
-        self.plan_host(state, &mut desired, &mut scope);
-        let mut linux = Linux::new(&self.paths);
-        let mut observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
-        observed.recognise(known);
+        let observed = self.observe(state, shared, &mut desired, scope, linux)?;
         if let Some(place) = joined.iter().find(|place| !observed.places.contains_key(place)) {
             return Err(Error::OverlayNotHere { network: place.to_string() });
         }
         desired.places.retain(|place, _| !is_overlay(place) || observed.places.contains_key(place));
-        apply::up(&mut linux, &diff::diff(&observed, &desired))?;
-        if state.alone {
+        apply::up(linux, &diff::diff(&observed, &desired))?;
+        if state.alone || matches!(shared, Shared::Amended) {
             return Ok(());
         }
-        self.let_through(state, &mut linux);
-        self.mend(state, &mut linux);
+        self.let_through(state, linux);
+        self.mend(state, linux);
         let udp = record.sandbox.ports.iter().filter(|port| port.protocol == PortProtocol::Udp);
         let ports: Vec<u16> = udp.map(|port| port.host_port).collect();
-        forget_untranslated(&ports, &mut linux);
+        forget_untranslated(&ports, linux);
         Ok(())
     }
 
@@ -469,17 +531,13 @@ impl Net {
     /// That is the kernel's work, which has time for it: for each link that is removed by its name, the caller would wait until
     /// every processor has let go of it. Somebody may hold the namespace for long, another container on its network say, and
     /// a link that is up would go on to answer beside the next one that has its address.
-    fn unmake(&self, state: &State, record: &SandboxRecord, known: &Plan) -> Result<()> {
+    fn unmake(&self, state: &State, record: &SandboxRecord, shared: &Shared, linux: &mut Linux) -> Result<()> {
         if state.alone {
             return self.unmake_alone(&record.intent.id);
         }
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         plan::look_into(state, record, &mut scope);
-        keep_shared(&scope, &mut desired);
-        self.plan_host(state, &mut desired, &mut scope);
-        let mut linux = Linux::new(&self.paths);
-        let mut observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
-        observed.recognise(known);
+        let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
         desired.places.retain(|place, _| observed.places.contains_key(place));
         let own = Place::Named(names::sandbox_namespace(&record.intent.id));
         let mut ops = Vec::new();
@@ -498,13 +556,14 @@ impl Net {
             Op::RemoveLink { place, link } => Op::RaiseLink { place, link, up: false },
             other => other,
         }));
-        apply::down(&mut linux, &ops)?;
+        apply::down(linux, &ops)?;
         // A namespace file without a namespace is what a killed connect leaves.
         netns::remove(&record.sandbox.namespace)?;
-        self.let_through(state, &mut linux);
-        forget_translated(record, &mut linux);
-        remove_replaced(&self.paths.sandbox(&record.intent.id))?;
-        self.write_local_names(state, std::iter::once(record))
+        if matches!(shared, Shared::Known(_)) {
+            self.let_through(state, linux);
+        }
+        forget_translated(record, linux);
+        Ok(remove_replaced(&self.paths.sandbox(&record.intent.id))?)
     }
 
     /// The same for a sandbox of which there is nothing outside of its namespace.
@@ -513,7 +572,7 @@ impl Net {
         Ok(remove_replaced(&self.paths.sandbox(id))?)
     }
 
-    /// Adds the rules that containers share, which are always planned whole: the host's, and those of bridges. Who is alone
+    /// Adds the rules that containers share, planned whole: the host's, and those of bridges. Who is alone
     /// knows nothing of them.
     pub(crate) fn plan_host(&self, state: &State, desired: &mut Plan, scope: &mut Scope) {
         if state.alone {
@@ -543,6 +602,14 @@ impl Net {
         }
     }
 
+    /// Whether a container may be among the names that this machine has on one of its networks.
+    fn may_be_named(&self, state: &State, record: &SandboxRecord) -> bool {
+        record.sandbox.endpoints.iter().any(|leg| match leg.overlay {
+            true => self.paths.dns_records_here(&leg.network).exists(),
+            false => state.networks.get(&leg.network).is_some_and(NetworkDefinition::has_names),
+        })
+    }
+
     /// Writes the names that this machine has on every network that one of these records is on.
     fn write_local_names<'a>(&self, state: &State, records: impl Iterator<Item = &'a SandboxRecord>) -> Result<()> {
         let legs = records.flat_map(|record| &record.sandbox.endpoints);
@@ -560,6 +627,11 @@ impl Net {
         }
         Ok(())
     }
+}
+
+/// Whether a container's share was added to the shared rules, or taken out. If not, they are not as they should be.
+fn amend(linux: &mut Linux, ops: &[Op]) -> bool {
+    apply::up(linux, ops).inspect_err(|failure| tracing::debug!(%failure, "the shared rules are made whole")).is_ok()
 }
 
 /// Who sends to a port over UDP without a pause goes on to be unanswered, unless what he sends is seen

@@ -343,6 +343,11 @@ impl Net {
         Ok(Known::new(Plan { places }, failing.into_iter().flatten().collect()))
     }
 
+    /// Whether this process is an agent, which looks at everything every few seconds.
+    pub(crate) fn is_looked_after(&self) -> bool {
+        self.applied().is_some()
+    }
+
     fn applied(&self) -> MutexGuard<'_, Option<Applied>> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -260,8 +260,15 @@ mod tests {
         let sandbox = Sandbox { id, name, namespace: PathBuf::new(), endpoints: Vec::new(), ports, dns: None };
         state.sandboxes.insert(
             web.id.clone(),
-            SandboxRecord { version: 1, intent: web.clone(), sandbox: Arc::new(sandbox), closed: false, alone: false }
-                .into(),
+            SandboxRecord {
+                version: 1,
+                intent: web.clone(),
+                sandbox: Arc::new(sandbox),
+                closed: false,
+                alone: false,
+                first: true,
+            }
+            .into(),
         );
         // While it runs, somebody listens there for it: if not this test, then who was faster.
         let _listening = TcpListener::bind((Ipv4Addr::LOCALHOST, first));

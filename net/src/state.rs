@@ -36,6 +36,9 @@ pub(crate) struct SandboxRecord {
     /// was killed.
     #[serde(default)]
     pub(crate) alone: bool,
+    /// It was connected once only: the kernel has nothing of it that this does not say, whatever was killed.
+    #[serde(default)]
+    pub(crate) first: bool,
 }
 
 /// The node's intent and what was chosen for it here.
@@ -115,8 +118,8 @@ fn mark_key(service: &ServiceIntent) -> String {
 }
 
 /// Marks for an intent's services: known ones keep theirs, new ones get the lowest free.
-pub(crate) fn assign_marks(old: &BTreeMap<String, u32>, services: &[ServiceIntent]) -> BTreeMap<String, u32> {
-    let keys: BTreeSet<String> = services.iter().map(mark_key).collect();
+pub(crate) fn assign_marks(old: &BTreeMap<String, u32>, services: &[Arc<ServiceIntent>]) -> BTreeMap<String, u32> {
+    let keys: BTreeSet<String> = services.iter().map(|service| mark_key(service)).collect();
     let mut marks: BTreeMap<String, u32> =
         old.iter().filter(|(key, _)| keys.contains(*key)).map(|(key, mark)| (key.clone(), *mark)).collect();
     let used: BTreeSet<u32> = marks.values().copied().collect();
@@ -150,7 +153,7 @@ pub(crate) struct Kernel {
 }
 
 impl Kernel {
-    fn look(paths: &NetPaths) -> Self {
+    fn look(paths: &NetPaths, networks: &[NetworkDefinition]) -> Self {
         let is = |path: &str, value: &[u8]| std::fs::read(path).is_ok_and(|text| text.starts_with(value));
         let treatment = |family, calls, forwarding| Treatment {
             filters_bridged: is(&format!("/proc/sys/net/bridge/{calls}"), b"1"),
@@ -158,7 +161,11 @@ impl Kernel {
         };
         Self {
             ipv4: treatment(Family::Ipv4, "bridge-nf-call-iptables", FORWARDING),
-            ipv6: treatment(Family::Ipv6, "bridge-nf-call-ip6tables", FORWARDING_IPV6),
+            // The kernel finds a setting among those of all namespaces, one after the other.
+            ipv6: match networks.iter().any(|network| network.ipv6.is_some()) {
+                true => treatment(Family::Ipv6, "bridge-nf-call-ip6tables", FORWARDING_IPV6),
+                false => Treatment::default(),
+            },
             has_ipv6: sysctl::has_ipv6(),
             forgets_on_reuse: release().is_some_and(|release| release >= (5, 9)),
             guards_bridges: !paths.unguarded().exists(),
@@ -191,16 +198,21 @@ pub(crate) struct State {
 
 impl State {
     /// Of what was read, without the node's record.
-    pub(crate) fn new(paths: &NetPaths, networks: Vec<NetworkDefinition>, sandboxes: Vec<Arc<SandboxRecord>>) -> Self {
+    pub(crate) fn new(paths: &NetPaths, networks: Vec<NetworkDefinition>, sandboxes: &[Arc<SandboxRecord>]) -> Self {
         Self {
+            kernel: Kernel::look(paths, &networks),
             networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
-            sandboxes: sandboxes.into_iter().map(|record| (record.intent.id.clone(), record)).collect(),
+            sandboxes: sandboxes.iter().map(|record| (record.intent.id.clone(), Arc::clone(record))).collect(),
             node: None,
-            kernel: Kernel::look(paths),
             way_out_mtu: None,
             ports_elsewhere: false,
             alone: false,
         }
+    }
+
+    /// The same as if there were no containers.
+    pub(crate) fn without_containers(&self) -> Self {
+        Self { networks: self.networks.clone(), sandboxes: BTreeMap::new(), node: self.node.clone(), ..*self }
     }
 
     /// Of all sandboxes, by id.

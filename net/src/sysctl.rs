@@ -10,8 +10,8 @@ use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
+use std::path::Path;
 
-use crate::linux::FORWARDING_IPV6;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 
@@ -56,7 +56,7 @@ fn components(path: &str) -> io::Result<Vec<&str>> {
 
 /// Whether this kernel has IPv6.
 pub(crate) fn has_ipv6() -> bool {
-    read(FORWARDING_IPV6).is_ok()
+    Path::new("/proc/thread-self/net/if_inet6").exists()
 }
 
 /// What a setting is, in the calling thread's namespace.

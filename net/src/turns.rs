@@ -25,6 +25,9 @@ fn pieces(intent: &NodeIntent) -> impl Iterator<Item = Piece<'_>> {
 
 /// What of `wanted` comes first, where much of it is new to who has `known`. `None`: all of it can be made at once.
 pub(crate) fn first_part(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Option<NodeIntent> {
+    if known.is_some_and(|known| known.networks == wanted.networks && known.services == wanted.services) {
+        return None;
+    }
     let had: HashSet<Piece<'_>> = known.into_iter().flat_map(pieces).collect();
     let mut new: Vec<Piece<'_>> = pieces(wanted).filter(|piece| !had.contains(piece)).collect();
     // Each network comes before its services.
@@ -90,7 +93,7 @@ mod tests {
                     draining: false,
                     names: Vec::new(),
                 }));
-                intent.services.push(ServiceIntent {
+                intent.services.push(Arc::new(ServiceIntent {
                     name: service.to_string(),
                     id: service,
                     aliases: Vec::new(),
@@ -99,7 +102,7 @@ mod tests {
                     balance: Balance::default(),
                     idle_seconds: None,
                     ports: Vec::new(),
-                });
+                }));
             }
         }
         intent.without_strays()

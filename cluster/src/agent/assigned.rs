@@ -32,7 +32,7 @@ impl Assigned {
         let all = tasks
             .chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))))
             .chain(tables.endpoints.into_iter().map(Assignment::Endpoint))
-            .chain(tables.services.into_iter().map(|service| Assignment::Service(Arc::new(service))));
+            .chain(tables.services.into_iter().map(Assignment::Service));
         Self { set: all.map(|assignment| (assignment.key(), assignment)).collect(), ..Self::default() }
     }
 
@@ -79,7 +79,7 @@ impl Assigned {
             match assignment {
                 Assignment::Network(network) => tables.networks.push(network.as_ref().clone()),
                 Assignment::Endpoint(endpoint) => tables.endpoints.push(Arc::clone(endpoint)),
-                Assignment::Service(service) => tables.services.push(service.as_ref().clone()),
+                Assignment::Service(service) => tables.services.push(Arc::clone(service)),
                 Assignment::Task(_) | Assignment::Blob(_) => {}
             }
         }

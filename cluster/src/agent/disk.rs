@@ -12,6 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use prost::Message;
 use skep_common::files::{self, Durability, FileError};
@@ -40,6 +41,8 @@ struct Queue {
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<PathBuf, Content>,
+    /// One of them must not wait for the end of a rest.
+    is_urgent: bool,
     closed: bool,
 }
 
@@ -55,6 +58,17 @@ enum Content {
     Nothing,
 }
 
+impl Content {
+    /// How long nothing is written after it: large tables would take a processor for as long as anything changes in them.
+    fn rest(&self) -> Duration {
+        const EACH: Duration = Duration::from_micros(100);
+        const MOST: Duration = Duration::from_millis(500);
+        let Self::Tables(network) = self else { return Duration::ZERO };
+        let entries = network.tables.endpoints.len() + network.tables.services.len();
+        EACH.saturating_mul(entries.try_into().unwrap_or(u32::MAX)).min(MOST)
+    }
+}
+
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -65,18 +79,21 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// The next write; `None` once closed and empty.
-    fn take(&self) -> Option<(PathBuf, Content)> {
-        let mut state = self.lock();
-        loop {
-            if let Some(next) = state.files.pop_first() {
-                return Some(next);
-            }
-            if state.closed {
-                return None;
-            }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
-        }
+    /// What there is to write is written at once.
+    fn hurry(&self) {
+        self.lock().is_urgent = true;
+        self.changed.notify_all();
+    }
+
+    /// The next writes, after a `rest` that closing and hurrying end; `None` once closed and empty.
+    fn take(&self, rest: Duration) -> Option<BTreeMap<PathBuf, Content>> {
+        let rested = self.changed.wait_timeout_while(self.lock(), rest, |state| !state.closed && !state.is_urgent);
+        let (state, _) = rested.unwrap_or_else(PoisonError::into_inner);
+        let state = self.changed.wait_while(state, |state| state.files.is_empty() && !state.closed);
+        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        state.is_urgent = false;
+        let files = std::mem::take(&mut state.files);
+        (!files.is_empty()).then_some(files)
     }
 }
 
@@ -90,8 +107,10 @@ impl Disk {
         let queue = Arc::new(Queue::default());
         let work = queue.clone();
         let writer = std::thread::Builder::new().name("worker-state".into()).spawn(move || {
-            while let Some((path, content)) = work.take() {
-                if let Err(error) = write(&path, content) {
+            let mut rest = Duration::ZERO;
+            while let Some(files) = work.take(rest) {
+                rest = files.values().map(Content::rest).sum();
+                for error in files.into_iter().filter_map(|(path, content)| write(&path, content).err()) {
                     tracing::error!(error = chain(&error), "the worker's state could not be written");
                 }
             }
@@ -154,6 +173,7 @@ impl Disk {
     /// Remembers until when this node may run such tasks.
     pub(super) fn put_lease(&self, until_ns: i64) {
         self.queue.put(self.root.join("lease"), Content::Bytes(until_ns.to_string().into_bytes()));
+        self.queue.hurry();
     }
 
     /// Remembers a task, but no credentials.
@@ -169,9 +189,14 @@ impl Disk {
         self.queue.put(self.task_path(id), Content::Nothing);
     }
 
-    /// Remembers the tables of a network.
-    pub(super) fn put_tables(&self, network: Arc<NodeNetwork>) {
+    /// Remembers the tables of a network, which were as `before`.
+    pub(super) fn put_tables(&self, network: Arc<NodeNetwork>, before: Option<&NodeNetwork>) {
+        // The next agent would take an overlay that it does not know of from the containers on it.
+        let has_others = before.is_none_or(|before| before.tables.networks != network.tables.networks);
         self.queue.put(self.root.join("tables"), Content::Tables(network));
+        if has_others {
+            self.queue.hurry();
+        }
     }
 
     fn task_path(&self, id: &str) -> PathBuf {
@@ -214,7 +239,7 @@ mod tests {
         disk.put_task(&Task { slot: 2, ..task.clone() });
         disk.put_task(&task);
         let tables = NetworkTables { data_path_port: 5, ..NetworkTables::default() };
-        disk.put_tables(Arc::new(NodeNetwork { tables, ..NodeNetwork::default() }));
+        disk.put_tables(Arc::new(NodeNetwork { tables, ..NodeNetwork::default() }), None);
         assert_eq!(disk.lease().unwrap(), None);
         disk.put_lease(7);
         drop(disk);
@@ -229,5 +254,18 @@ mod tests {
         disk.remove_task("a");
         drop(disk);
         assert_eq!(std::fs::read_dir(root.path().join("tasks")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_rest_ends_for_what_is_urgent_and_for_closing() {
+        let (queue, for_ever) = (Queue::default(), Duration::from_secs(3600));
+        queue.put("a".into(), Content::Nothing);
+        queue.put("b".into(), Content::Nothing);
+        queue.hurry();
+        assert_eq!(queue.take(for_ever).unwrap().len(), 2);
+        queue.put("c".into(), Content::Nothing);
+        queue.lock().closed = true;
+        assert_eq!(queue.take(for_ever).unwrap().len(), 1);
+        assert!(queue.take(for_ever).is_none());
     }
 }

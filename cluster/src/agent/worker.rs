@@ -227,9 +227,9 @@ impl Worker {
         let known = self.network.borrow().as_ref().map(|wanted| wanted.network.clone());
         let network = match known {
             Some(known) if *known == network => known,
-            _ => {
+            before => {
                 let network = Arc::new(network);
-                self.shared.disk.put_tables(network.clone());
+                self.shared.disk.put_tables(network.clone(), before.as_deref());
                 network
             }
         };

@@ -60,7 +60,7 @@ pub struct NetworkEndpoint {
 }
 
 /// How a service stands on a network.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkService {
     /// Where.
     pub network_id: NetworkId,
@@ -95,8 +95,8 @@ pub struct NetworkTables {
     pub networks: Vec<AssignedNetwork>,
     /// Everybody's addresses on those networks. One that has not changed is shared with the tables before.
     pub endpoints: Vec<Arc<NetworkEndpoint>>,
-    /// The services on those networks.
-    pub services: Vec<NetworkService>,
+    /// The services on those networks, shared likewise.
+    pub services: Vec<Arc<NetworkService>>,
 }
 
 /// One entry. Shared: the leader sends most of them to many nodes, and remembers for each what it sent.

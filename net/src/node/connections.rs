@@ -1,6 +1,6 @@
 //! Which connections the kernel is to forget once rules have changed. It follows from the present state alone; what has changed only says where to look.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -168,9 +168,10 @@ fn forget_lost_backends(
             Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => lost.first().copied(),
             _ => None,
         };
-        let present = node.intent.endpoints_on(&network.id).iter().filter(|endpoint| endpoint.is_there());
-        let present: BTreeMap<Ipv4Addr, bool> =
-            present.map(|endpoint| (endpoint.address, endpoint.service.is_none() || endpoint.serving)).collect();
+        let serves = |backend| {
+            let present = node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_there());
+            present.map(|endpoint| endpoint.service.is_none() || endpoint.serving)
+        };
         let has_ipv4 = is_ours_in_ipv4(network);
         linux.forget_of(&plan::balancer_place(network), only, |connection| {
             let backend = match connection.answered_by {
@@ -181,7 +182,7 @@ fn forget_lost_backends(
             connection.answered_by != connection.destination
                 && network.subnet_of(backend).is_some()
                 && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
-                && present.get(&backend).is_none_or(|serves| !serves && connection.is_movable())
+                && serves(backend).is_none_or(|serves| !serves && connection.is_movable())
         });
     }
 }

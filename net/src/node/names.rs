@@ -8,7 +8,7 @@ use crate::dns::records::{Answer, RecordFile};
 use crate::error::Result;
 use crate::files::{self, NetPaths};
 use crate::ids::NetworkId;
-use crate::intent::{OverlayIntent, ServiceIntent};
+use crate::intent::OverlayIntent;
 use crate::plan::{Residents, names_of};
 use crate::state::{NodeRecord, State};
 
@@ -61,7 +61,7 @@ impl Names {
         for network in excerpt.networks.iter().filter_map(|id| whole.overlay(id)) {
             let Some((names, file)) = self.0.get_mut(&network.id) else { continue };
             let services = || whole.intent.services.iter().filter(|service| service.network == network.id);
-            let stays = |name: &str| services().any(|service: &ServiceIntent| names_of::is_of(service, name));
+            let stays = |name: &str| services().any(|service| names_of::is_of(service, name));
             let changes =
                 names.exchange(&of(&excerpt.before, &then, network), &of(&excerpt.after, &now, network), stays);
             file.amend(&paths.dns_records(&network.id), names, names.records.len(), changes)?;

@@ -11,6 +11,7 @@ mod near;
 mod node;
 mod residents;
 mod sandbox;
+mod share;
 mod strangers;
 
 pub(crate) use firewall::{displaced, host_firewall, host_firewall_ipv6};
@@ -21,6 +22,7 @@ pub(crate) use sandbox::{
     TRANSPORTS, bridge_name, bridges_in_use, leg_mtu, look_into, sandbox, sandbox_firewall, sandbox_firewall_ipv6,
     transports_set, without_ipv6,
 };
+pub(crate) use share::Share;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

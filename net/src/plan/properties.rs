@@ -83,7 +83,7 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
                 let protocol = if choices.mostly(2) { PortProtocol::Tcp } else { PortProtocol::Udp };
                 let (published, masquerade) = (8080 + index, !choices.mostly(8));
                 let port = PublishedPort { host_ip: None, published, target: 80, protocol, masquerade };
-                intent.services.push(ServiceIntent {
+                intent.services.push(Arc::new(ServiceIntent {
                     id: ServiceId::new(name).unwrap(),
                     name: name.to_owned(),
                     aliases: choices.some("shared".to_owned()).into_iter().collect(),
@@ -92,7 +92,7 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
                     balance: Balance::default(),
                     idle_seconds: (!choices.mostly(4)).then_some(600),
                     ports: if network.ingress && choices.mostly(2) { vec![port] } else { Vec::new() },
-                });
+                }));
             }
         }
         intent.networks.push(network);
@@ -162,6 +162,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
             sandbox: Arc::new(resolved),
             closed: false,
             alone: false,
+            first: true,
         };
         state.sandboxes.insert(record.intent.id.clone(), record.into());
     }
@@ -235,8 +236,8 @@ fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
     intent.endpoints.retain(|_| kept.mostly(6));
     intent.endpoints.extend(other.endpoints.into_iter().filter(|_| !kept.mostly(6)));
     intent.services.retain(|_| kept.mostly(6));
-    let is_new = |service: &ServiceIntent| intent.service(&service.network, &service.id).is_none();
-    let new: Vec<ServiceIntent> = other.services.into_iter().filter(is_new).collect();
+    let is_new = |service: &Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
+    let new: Vec<_> = other.services.into_iter().filter(is_new).collect();
     intent.services.extend(new);
     let intent = intent.without_strays();
     let marks = Arc::new(state::assign_marks(&record.marks, &intent.services));
@@ -285,6 +286,41 @@ fn an_excerpt_reaches_the_whole_plan() {
         followed.set(followed.get() + usize::from(follows_its_excerpt(&before, &after)));
     });
     assert!(followed.get() > 64, "only {} changes were little enough", followed.get());
+}
+
+/// Whether a container has a share of its own. With it, the shared rules have to be those that are planned whole.
+fn comes_and_goes_by_its_share(with: &State, record: &Arc<SandboxRecord>) -> bool {
+    let shared = |state: &State| {
+        let mut plan = Plan::default();
+        for network in &state.node.as_ref().unwrap().intent.networks {
+            plan.space(&state.overlay_place(&network.id));
+        }
+        let host = plan.space(&Place::Host);
+        (host.firewall, host.firewall_ipv6) = (host_firewall(state), host_firewall_ipv6(state));
+        guard(state, &mut plan);
+        plan
+    };
+    let Some(share) = Share::of(with, record, with.sandboxes.values().cloned()) else { return false };
+    let mut without = with.clone();
+    without.sandboxes.remove(&record.intent.id);
+    let mut model = Model(shared(&without));
+    for (ops, reached) in [(share.add(), with), (share.remove(), &without)] {
+        apply::up(&mut model, &ops).unwrap();
+        assert_eq!(diff(&model.0, &shared(reached)), vec![]);
+    }
+    !share.add().is_empty()
+}
+
+#[test]
+fn a_containers_share_reaches_the_whole_plan() {
+    let followed = std::cell::Cell::new(0);
+    proptest!(ProptestConfig::with_cases(256), |(octets in proptest::collection::vec(any::<u8>(), 320))| {
+        let mut state = state_of(&octets, None);
+        state.kernel.guards_bridges = true;
+        let shares = state.sandboxes.values().filter(|record| comes_and_goes_by_its_share(&state, record));
+        followed.set(followed.get() + shares.count());
+    });
+    assert!(followed.get() > 64, "only {} containers had a share of their own", followed.get());
 }
 
 fn octets() -> impl Strategy<Value = Vec<u8>> {

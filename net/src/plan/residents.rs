@@ -17,7 +17,7 @@ pub(crate) struct Residents<'a> {
 impl<'a> Residents<'a> {
     /// Those of an intent.
     pub(crate) fn new(intent: &'a NodeIntent) -> Self {
-        Self::of(intent.endpoints.iter().map(Arc::as_ref), intent.services.iter())
+        Self::of(intent.endpoints.iter().map(Arc::as_ref), intent.services.iter().map(Arc::as_ref))
     }
 
     /// Of the services on a network, those that have a task on this node.
@@ -26,7 +26,8 @@ impl<'a> Residents<'a> {
         let here = on_it.clone().filter(|endpoint| endpoint.node_address == intent.data_path_address);
         let here: HashSet<&ServiceId> = here.filter_map(|endpoint| endpoint.service.as_ref()).collect();
         let tasks = on_it.filter(|endpoint| endpoint.service.as_ref().is_some_and(|id| here.contains(id)));
-        Self::of(tasks, intent.services.iter().filter(|it| it.network == *network && here.contains(&it.id)))
+        let services = intent.services.iter().map(Arc::as_ref);
+        Self::of(tasks, services.filter(|it| it.network == *network && here.contains(&it.id)))
     }
 
     fn of(

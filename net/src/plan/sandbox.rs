@@ -88,7 +88,7 @@ pub(crate) fn look_into(state: &State, record: &SandboxRecord, scope: &mut Scope
 }
 
 /// The namespace in which a leg's outer end is.
-fn outside(state: &State, leg: &Endpoint) -> Place {
+pub(super) fn outside(state: &State, leg: &Endpoint) -> Place {
     if leg.overlay { state.overlay_place(&leg.network) } else { Place::Host }
 }
 

@@ -112,8 +112,8 @@ fn node_intent() -> NodeIntent {
     let port =
         PublishedPort { host_ip: None, published: 8080, target: 80, protocol: PortProtocol::Tcp, masquerade: false };
     intent.services = vec![
-        service("ingress", Some(Ipv4Addr::new(10, 0, 0, 9)), vec![port]),
-        service("app", Some(Ipv4Addr::new(10, 0, 1, 9)), vec![]),
+        service("ingress", Some(Ipv4Addr::new(10, 0, 0, 9)), vec![port]).into(),
+        service("app", Some(Ipv4Addr::new(10, 0, 1, 9)), vec![]).into(),
     ];
     intent
 }
@@ -179,6 +179,7 @@ fn resolved(state: &State, intent: &SandboxIntent) -> SandboxRecord {
         sandbox: Arc::new(sandbox),
         closed: false,
         alone: false,
+        first: true,
     }
 }
 
@@ -276,7 +277,7 @@ fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer
     // Who is to appear as the balancer has to pass it.
     let node = record_of(&mut state);
     node.backend = Backend::Nftables;
-    node.intent.services[0].ports[0].masquerade = true;
+    Arc::make_mut(&mut node.intent.services[0]).ports[0].masquerade = true;
     assert_eq!(choices(host_firewall(&state)), Vec::<Vec<u8>>::new());
     assert_eq!(balanced(&state), [[10, 0, 0, 4], [10, 0, 0, 5]]);
 }
@@ -287,7 +288,7 @@ fn a_task_is_reached_at_the_ports_it_was_made_with() {
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
     let before = sandbox_firewall(&state, &record);
     let node = record_of(&mut state);
-    node.intent.services[0].ports = vec![PublishedPort {
+    Arc::make_mut(&mut node.intent.services[0]).ports = vec![PublishedPort {
         host_ip: None,
         published: 8080,
         target: 81,
@@ -341,7 +342,7 @@ fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
 fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
     for backend in [Backend::Ipvs, Backend::Nftables] {
         let mut state = state_with(backend);
-        record_of(&mut state).intent.services[1].idle_seconds = Some(600);
+        Arc::make_mut(&mut record_of(&mut state).intent.services[1]).idle_seconds = Some(600);
         let balancer = |state: &State| planned(state).places[&Place::Named("lb_app000000".to_owned())].clone();
         let time_outs = |firewall: &Option<Firewall>| {
             let ruleset = firewall.clone().unwrap().ruleset.unwrap();
@@ -362,7 +363,7 @@ fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
 fn a_client_gets_the_same_backend_from_nodes_of_both_kinds() {
     let chosen = [Backend::Ipvs, Backend::Nftables].map(|backend| {
         let mut state = state_with(backend);
-        record_of(&mut state).intent.services[1].balance = Balance::Source;
+        Arc::make_mut(&mut record_of(&mut state).intent.services[1]).balance = Balance::Source;
         let balancer = planned(&state).places[&Place::Named("lb_app000000".to_owned())].clone();
         assert!(balancer.services.is_empty());
         choices(balancer.firewall)
@@ -429,7 +430,7 @@ fn names_lead_to_services_and_serving_tasks() {
     assert_eq!(addresses("web.6"), None);
     assert!(names_of::overlay(&residents, &record.intent.networks[0], None).records.is_empty());
     let mut record = NodeRecord::clone(record);
-    record.intent.services[1].vip = None;
+    Arc::make_mut(&mut record.intent.services[1]).vip = None;
     let names = names_of::overlay(&Residents::new(&record.intent), &record.intent.networks[1], None);
     let answer = names.get("web").unwrap();
     assert!(answer.shuffled && answer.addresses.len() == 2);
@@ -473,7 +474,7 @@ fn strays_are_left_out_and_the_serving_endpoint_has_the_address() {
     intent.endpoints.push(task("elsewhere", [10, 0, 9, 4], THERE, true));
     intent.endpoints.push(task("app", [10, 0, 1, 4], THERE, false));
     intent.endpoints.push(task("app", [10, 0, 1, 6], HERE, true));
-    intent.services[1].network = network_id("elsewhere");
+    Arc::make_mut(&mut intent.services[1]).network = network_id("elsewhere");
     let intent = intent.without_strays();
     intent.validate().unwrap();
     assert_eq!((intent.endpoints.len(), intent.services.len()), (count, 1));
@@ -496,7 +497,10 @@ fn contradictions_are_refused() {
             .contains("outside of its network's subnet")
     );
     assert!(refused(&|intent| intent.endpoints[1] = intent.endpoints[0].clone()).contains("listed twice"));
-    assert!(refused(&|intent| intent.services[1].ports = intent.services[0].ports.clone()).contains("ingress"));
+    assert!(
+        refused(&|intent| Arc::make_mut(&mut intent.services[1]).ports = intent.services[0].ports.clone())
+            .contains("ingress")
+    );
     let more = |subnet: &str| vec![subnet.parse().unwrap()];
     assert!(refused(&|intent| intent.networks[1].more_subnets = more("10.0.1.129/25")).contains("in common"));
     assert!(refused(&|intent| intent.networks[0].more_subnets = more("10.9.0.1/24")).contains("more than one subnet"));

@@ -13,8 +13,10 @@ use skep_net::{
     Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent, in_namespace,
 };
 
-use super::common::{inside, on_a_host};
-use super::{APP, INGRESS, Node, TASKS, Task, app, apply, connect, intent, leave_quietly, network, running, wire};
+use super::common::{id, inside, on_a_host};
+use super::{
+    APP, INGRESS, Node, TASKS, Task, app, apply, connect, connect_task, intent, leave_quietly, network, running, wire,
+};
 
 /// An intent for each number: every bit decides one thing.
 fn any(nodes: &[Node; 2], number: u32) -> NodeIntent {
@@ -30,7 +32,7 @@ fn any(nodes: &[Node; 2], number: u32) -> NodeIntent {
     if is(8) {
         wanted.networks[usize::from(is(0))].lb_address = None;
     }
-    for service in &mut wanted.services {
+    for service in wanted.services.iter_mut().map(Arc::make_mut) {
         service.vip = service.vip.filter(|_| is(9));
         service.balance = [Balance::RoundRobin, Balance::Source][usize::from(is(10))];
         service.idle_seconds = is(11).then_some(600);
@@ -70,7 +72,7 @@ fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
             let address = |kind: u8| Ipv4Addr::new(10, second, 4 * kind + high, low);
             let (published, protocol) = (10_000 + number, PortProtocol::Tcp);
             let port = PublishedPort { host_ip: None, published, target: 80, protocol, masquerade: false };
-            wanted.services.push(ServiceIntent {
+            wanted.services.push(Arc::new(ServiceIntent {
                 id: id.clone(),
                 name: id.to_string(),
                 aliases: Vec::new(),
@@ -79,7 +81,7 @@ fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
                 balance: Balance::default(),
                 idle_seconds: None,
                 ports: Some(port).filter(|_| on == INGRESS).into_iter().collect(),
-            });
+            }));
             wanted.endpoints.extend((2..5).map(|kind| {
                 Arc::new(OverlayEndpoint {
                     network: network(on),
@@ -116,6 +118,44 @@ fn a_change_costs_the_same_among_any_number_of_services() {
         // What was changed step by step is what would be made anew.
         assert_eq!(operations(200, true), costs[0]);
         assert_eq!(operations(200, true), 0);
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_task_comes_and_goes_without_a_look_at_what_others_have() {
+    on_a_host(|| {
+        let (_machine, nodes, _tasks) = running();
+        let (node, new) = (&nodes[0], Task { number: 3, node: 0, app: 6, ingress: 9, serving: false });
+        let tasks = [TASKS[0], TASKS[1], new];
+        apply(&nodes, &tasks);
+        let repair = || node.run(|net| net.apply_node(&intent(&nodes, node, &tasks))).unwrap().operations;
+        let nft = |words: &str| inside(&node.path, "nft", &[words]);
+        let come = || drop(connect_task(&nodes, new));
+        let [mesh, overlay] = ["ingress_sbox", "1-app0000000"].map(|name| node.net.paths().namespace(name));
+        let links = || [&node.path, &mesh, &overlay].map(|place| inside(place, "ip", &["-o", "link"]).lines().count());
+        let without = links();
+        let go = || {
+            node.run(|net| net.disconnect(&id(new.number))).unwrap();
+            // They end with its namespace, which is the kernel's work.
+            let end = Instant::now() + Duration::from_secs(60);
+            while links() != without {
+                assert!(Instant::now() < end, "its links stay");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        };
+        for change in [&come as &dyn Fn(), &go] {
+            nft("add element ip skep bridges { stranger }");
+            change();
+            assert!(nft("list set ip skep bridges").contains("stranger"));
+            assert_eq!([repair(), repair()], [1, 0], "nothing else is amiss");
+        }
+        // Where its share cannot be added or taken out, all is made anew.
+        for change in [&come as &dyn Fn(), &go] {
+            nft("flush ruleset");
+            change();
+            assert_eq!(repair(), 0);
+        }
         leave_quietly(&nodes);
     });
 }
@@ -159,7 +199,7 @@ fn a_backend_that_meets_other_rules_than_were_made_brings_back_all() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 10));
-        wanted.services.iter_mut().for_each(|service| service.balance = Balance::Source);
+        wanted.services.iter_mut().map(Arc::make_mut).for_each(|service| service.balance = Balance::Source);
         assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         inside(&node.net.paths().namespace("ingress_sbox"), "nft", &["flush", "ruleset"]);
         wanted.endpoints.retain(|endpoint| endpoint.address != Ipv4Addr::new(10, 0, 8, 3));

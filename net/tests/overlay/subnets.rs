@@ -1,6 +1,7 @@
 //! A network with several subnets.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use super::common::{Listener, Server, ask_in, ask_patiently, inside, on_a_host, send};
 use super::{APP, Node, TASKS, app, connect, half_each, intent, leave_quietly, network, spread, wire};
@@ -18,7 +19,7 @@ fn all_subnets_of_a_network_reach_each_other() {
             let mut wanted = intent(&nodes, node, &TASKS);
             wanted.networks[1].more_subnets = vec!["10.20.0.1/24".parse().unwrap()];
             wanted.networks[1].lb_address = Some([app(20), further(21)][node.index]);
-            wanted.services[0].vip = Some(further(2));
+            Arc::make_mut(&mut wanted.services[0]).vip = Some(further(2));
             for endpoint in wanted
                 .endpoints
                 .iter_mut()

@@ -1,6 +1,7 @@
 //! The mesh and virtual addresses over other transports than TCP.
 
 use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_net::{Backend, Net, PortProtocol, PublishedPort, in_namespace};
@@ -36,7 +37,7 @@ fn sctp_is_led_through_the_mesh() {
         let sandbox = nodes[0].run(|net| net.connect(&wanted)).unwrap();
         for node in &nodes {
             let mut wanted = intent(&nodes, node, &[task]);
-            wanted.services[1].ports = vec![port.clone()];
+            Arc::make_mut(&mut wanted.services[1]).ports = vec![port.clone()];
             assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         }
         let raw = || UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(SCTP))).unwrap());

@@ -2,10 +2,11 @@
 //! know.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use skep_cluster::model::ListenedPort;
 use skep_common::sockets::{is_listened_on, listened_ports};
-use skep_net::{NodeIntent, PortProtocol};
+use skep_net::{NodeIntent, PortProtocol, PublishedPort};
 
 use super::Machine;
 use super::network::mesh_ports;
@@ -46,8 +47,9 @@ pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Por
 }
 
 fn leave_out(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
-    for service in &mut intent.services {
-        service.ports.retain(|port| !listened.contains(&(port.protocol, port.published)));
+    let is_left = |port: &PublishedPort| listened.contains(&(port.protocol, port.published));
+    for service in intent.services.iter_mut().filter(|service| service.ports.iter().any(is_left)) {
+        Arc::make_mut(service).ports.retain(|port| !is_left(port));
     }
 }
 
@@ -106,7 +108,7 @@ fn of_containers(machine: &Machine) -> BTreeSet<Port> {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use skep_net::{Balance, NetworkId, PublishedPort, ServiceId, ServiceIntent};
+    use skep_net::{Balance, NetworkId, ServiceId, ServiceIntent};
 
     use super::*;
 
@@ -120,7 +122,7 @@ mod tests {
             masquerade: false,
         };
         let mut intent = NodeIntent::new("n", Ipv4Addr::LOCALHOST);
-        intent.services.push(ServiceIntent {
+        intent.services.push(Arc::new(ServiceIntent {
             id: ServiceId::new("web").unwrap(),
             name: "web".to_owned(),
             aliases: Vec::new(),
@@ -129,7 +131,7 @@ mod tests {
             balance: Balance::default(),
             idle_seconds: None,
             ports: vec![port(22), port(8080)],
-        });
+        }));
         leave_out(&mut intent, &[(PortProtocol::Tcp, 22), (PortProtocol::Udp, 8080)].into());
         assert_eq!(intent.services[0].ports, [port(8080)]);
     }

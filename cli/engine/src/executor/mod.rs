@@ -87,7 +87,7 @@ struct Machine {
     /// The networks assigned to this node.
     networks: Mutex<Networks>,
     /// Who is on them.
-    endpoints: Mutex<network::Endpoints>,
+    residents: Mutex<network::Residents>,
     /// The ports of the routing mesh.
     ports: Mutex<HeldPorts>,
     /// Single containers have come or gone, and their ports with them.
@@ -184,7 +184,7 @@ impl NodeExecutor {
             runtime,
             containers: Mutex::default(),
             networks: Mutex::default(),
-            endpoints: Mutex::default(),
+            residents: Mutex::default(),
             ports: Mutex::default(),
             stirred: Arc::default(),
             watcher,
@@ -219,8 +219,8 @@ impl Machine {
         self.runtime.roots().root.join("containers").join(id)
     }
 
-    fn endpoints(&self) -> MutexGuard<'_, network::Endpoints> {
-        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner)
+    fn residents(&self) -> MutexGuard<'_, network::Residents> {
+        self.residents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn ports(&self) -> MutexGuard<'_, HeldPorts> {

@@ -30,12 +30,12 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
     let tables = &network.tables;
     if tables.networks.is_empty() && tables.endpoints.is_empty() && network.data_path_addr.is_empty() {
         *machine.networks() = Networks::default();
-        *machine.endpoints() = Endpoints::default();
+        *machine.residents() = Residents::default();
         machine.ports().retain(&[]);
         make_own(machine.runtime.net(), &[]);
         return machine.runtime.net().teardown_node().map(|()| Configured::default()).map_err(of_net);
     }
-    let (mut intent, mut refused) = intent(network, &mut machine.endpoints())?;
+    let (mut intent, mut refused) = intent(network, &mut machine.residents())?;
     refused.extend(make_own(machine.runtime.net(), &tables.networks));
     let deaf = listeners::settle(machine, &mut intent);
     if machine.networks().looked.is_none_or(|at| at.elapsed() > LOOKS_APART) {
@@ -165,7 +165,7 @@ fn network_id(text: &str) -> Result<NetworkId, ExecutorError> {
 /// in the way of the others. Which containers are this node's needs not be told: they connect by themselves.
 fn intent(
     network: &NodeNetwork,
-    known: &mut Endpoints,
+    known: &mut Residents,
 ) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
     let mut refused = HashMap::new();
     let mut intent = NodeIntent::new(network.node_id.to_string(), address(&network.data_path_addr)?);
@@ -183,43 +183,61 @@ fn intent(
             }
         }
     }
-    intent.endpoints = known.follow(network);
-    for service in &tables.services {
-        match overlay_service(service) {
-            Ok(service) => intent.services.push(service),
-            Err(error) => tracing::error!(service.id = %service.service_id, %error, "service left out"),
-        }
-    }
+    (intent.endpoints, intent.services) = (known.endpoints(network), known.services(network));
     intent.sealed = sealed_peers(&intent, &network.keys);
     Ok((intent, refused))
 }
 
-/// The endpoints that were assigned last, each with what it is to `net`, if anything: of thousands, few are others the next time.
-#[derive(Default)]
-pub(super) struct Endpoints(Vec<(Arc<NetworkEndpoint>, Option<Arc<OverlayEndpoint>>)>);
+/// What was assigned last, each with what it is to `net`, if anything.
+type Readings<A, T> = Vec<(Arc<A>, Option<Arc<T>>)>;
 
-impl Endpoints {
-    /// Those that are assigned now. They are found again as long as they come in the same order.
-    fn follow(&mut self, network: &NodeNetwork) -> Vec<Arc<OverlayEndpoint>> {
+/// Who was on the networks the last time: of thousands, few are others the next.
+#[derive(Default)]
+pub(super) struct Residents {
+    endpoints: Readings<NetworkEndpoint, OverlayEndpoint>,
+    services: Readings<NetworkService, ServiceIntent>,
+}
+
+impl Residents {
+    fn endpoints(&mut self, network: &NodeNetwork) -> Vec<Arc<OverlayEndpoint>> {
         let read = |endpoint: &NetworkEndpoint| {
             // This node's balancers come with their networks.
             if endpoint.node_id == network.node_id && endpoint.task_id.is_empty() && endpoint.names.is_empty() {
                 return None;
             }
-            let read = overlay_endpoint(endpoint).map(Arc::new);
+            let read = overlay_endpoint(endpoint);
             read.inspect_err(|error| tracing::error!(address = endpoint.address, %error, "endpoint left out")).ok()
         };
-        let known = std::mem::take(&mut self.0).into_iter();
-        let pairs = known.merge_join_by(&network.tables.endpoints, |(old, _), new| match Arc::ptr_eq(old, new) {
-            true => Ordering::Equal,
-            false => (&old.network_id, &old.address).cmp(&(&new.network_id, &new.address)),
-        });
-        self.0.extend(pairs.filter_map(|pair| match pair.left_and_right() {
-            (Some(known), Some(new)) if known.0 == *new => Some(known),
-            (_, new) => new.map(|new| (Arc::clone(new), read(new))),
-        }));
-        self.0.iter().filter_map(|(_, read)| read.clone()).collect()
+        follow(&mut self.endpoints, &network.tables.endpoints, |it| (&it.network_id, &it.address), read)
     }
+
+    fn services(&mut self, network: &NodeNetwork) -> Vec<Arc<ServiceIntent>> {
+        let read = |service: &NetworkService| {
+            let read = overlay_service(service);
+            read.inspect_err(|error| tracing::error!(service.id = %service.service_id, %error, "service left out")).ok()
+        };
+        follow(&mut self.services, &network.tables.services, |it| (&it.network_id, it.service_id.as_str()), read)
+    }
+}
+
+/// Reads what is assigned now, unless it is `known`: that is found again as long as it comes in the order of its keys.
+fn follow<A: PartialEq, T>(
+    known: &mut Readings<A, T>,
+    assigned: &[Arc<A>],
+    key: fn(&A) -> (&model::NetworkId, &str),
+    read: impl Fn(&A) -> Option<T>,
+) -> Vec<Arc<T>> {
+    let pairs =
+        std::mem::take(known).into_iter().merge_join_by(assigned, |(old, _), new| match Arc::ptr_eq(old, new) {
+            true => Ordering::Equal,
+            false => key(old).cmp(&key(new)),
+        });
+    known.reserve(assigned.len());
+    known.extend(pairs.filter_map(|pair| match pair.left_and_right() {
+        (Some(known), Some(new)) if known.0 == *new => Some(known),
+        (_, new) => new.map(|new| (Arc::clone(new), read(new).map(Arc::new))),
+    }));
+    known.iter().filter_map(|(_, read)| read.clone()).collect()
 }
 
 /// The other nodes on encrypted overlays, with the keys between them and this one. None, if the keys are not known now.
@@ -376,17 +394,17 @@ mod tests {
                     endpoint("n1", "", "10.0.1.2"),
                     endpoint("n2", "", "10.0.1.4"),
                 ],
-                services: vec![NetworkService {
+                services: vec![Arc::new(NetworkService {
                     network_id: "net1".into(),
                     service_id: "svc1".into(),
                     name: "web".to_owned(),
                     vip: "10.0.1.3/24".to_owned(),
                     idle_timeout_ns: 90 * NANOSECONDS,
                     ..NetworkService::default()
-                }],
+                })],
             },
         };
-        let (intent, refused) = intent(&network, &mut Endpoints::default()).unwrap();
+        let (intent, refused) = intent(&network, &mut Residents::default()).unwrap();
         assert!(refused.is_empty());
         let peers = intent.sealed.unwrap();
         assert_eq!(peers.len(), 1, "one other node is on the encrypted network");
@@ -410,12 +428,12 @@ mod tests {
             let (network_id, task_id) = ("net1".into(), "t".into());
             Arc::new(NetworkEndpoint { network_id, address, node_addr, task_id, serving, ..NetworkEndpoint::default() })
         };
-        let (mut network, mut known) = (NodeNetwork::default(), Endpoints::default());
+        let (mut network, mut known) = (NodeNetwork::default(), Residents::default());
         network.tables.endpoints = [2, 4, 5, 6].map(|last| endpoint(last, false)).into();
-        let before = known.follow(&network);
+        let before = known.endpoints(&network);
         network.tables.endpoints.splice(..3, [endpoint(3, false), endpoint(5, true)]);
-        let after = known.follow(&network);
-        assert_eq!(after, Endpoints::default().follow(&network));
+        let after = known.endpoints(&network);
+        assert_eq!(after, Residents::default().endpoints(&network));
         assert!(Arc::ptr_eq(&before[3], &after[2]));
     }
 
@@ -426,7 +444,7 @@ mod tests {
     #[test]
     fn nonsense_is_refused() {
         let network = NodeNetwork { data_path_addr: "nowhere".to_owned(), ..NodeNetwork::default() };
-        assert!(intent(&network, &mut Endpoints::default()).is_err());
+        assert!(intent(&network, &mut Residents::default()).is_err());
     }
 
     #[test]
@@ -462,7 +480,7 @@ mod tests {
             },
             ..NodeNetwork::default()
         };
-        let (intent, refused) = intent(&network, &mut Endpoints::default()).unwrap();
+        let (intent, refused) = intent(&network, &mut Residents::default()).unwrap();
         assert_eq!((intent.networks.len(), intent.endpoints.len()), (1, 1));
         assert!(refused["odd"].contains("the MTU \"x\""), "{refused:?}");
         assert!(refused["secret"].contains("encrypt"), "{refused:?}");

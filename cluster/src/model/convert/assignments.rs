@@ -24,7 +24,7 @@ impl From<api::WorkerState> for NetworkTables {
             untranslated: given.untranslated,
             networks: given.networks.into_iter().map(Into::into).collect(),
             endpoints: given.endpoints.into_iter().map(|endpoint| Arc::new(endpoint.into())).collect(),
-            services: given.services.into_iter().map(Into::into).collect(),
+            services: given.services.into_iter().map(|service| Arc::new(service.into())).collect(),
         }
     }
 }
@@ -38,7 +38,7 @@ impl From<NetworkTables> for api::WorkerState {
             untranslated: given.untranslated,
             networks: given.networks.into_iter().map(Into::into).collect(),
             endpoints: given.endpoints.into_iter().map(|endpoint| Arc::unwrap_or_clone(endpoint).into()).collect(),
-            services: given.services.into_iter().map(Into::into).collect(),
+            services: given.services.into_iter().map(|service| Arc::unwrap_or_clone(service).into()).collect(),
         }
     }
 }
