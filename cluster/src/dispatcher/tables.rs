@@ -16,7 +16,7 @@
 //! ([`Sent`](super::assignments::Sent)) is a snapshot, which shares all that has not changed since.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rpds::RedBlackTreeMapSync;
 
@@ -39,8 +39,30 @@ pub(crate) struct Table {
     version: u64,
     entries: RedBlackTreeMapSync<Key, Assignment>,
     recent: Recent<Key>,
-    /// The version before, and what has changed since: most who carry the network know just that one.
-    step: Option<(u64, Arc<[Change]>)>,
+    steps: Arc<Steps>,
+}
+
+/// What has changed up to one version of a table, by the earlier one: those who carry a network know one of very few, as they are
+/// told together. The first of them finds it out for all.
+#[derive(Debug, Default)]
+struct Steps(Mutex<BTreeMap<u64, Arc<[Change]>>>);
+
+impl Steps {
+    /// Of so many earlier versions it is kept: the latest.
+    const KEPT: usize = 4;
+
+    fn since(&self, version: u64, find: impl FnOnce() -> Arc<[Change]>) -> Arc<[Change]> {
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = lock().get(&version) {
+            return Arc::clone(known);
+        }
+        let (found, mut all) = (find(), lock());
+        all.insert(version, Arc::clone(&found));
+        if all.len() > Self::KEPT {
+            all.pop_first();
+        }
+        found
+    }
 }
 
 impl Table {
@@ -51,7 +73,12 @@ impl Table {
 
     /// An empty one. Who knew it before `version` knows another one.
     fn new(version: u64) -> Self {
-        Self { version, entries: RedBlackTreeMapSync::new_sync(), recent: Recent::after(version), step: None }
+        Self {
+            version,
+            entries: RedBlackTreeMapSync::new_sync(),
+            recent: Recent::after(version),
+            steps: Arc::default(),
+        }
     }
 
     /// Sets what the key names, or removes it; whether that differs from before.
@@ -73,9 +100,10 @@ impl Table {
         if known.version == self.version {
             return Vec::new();
         }
-        if let Some((_, changes)) = self.step.as_ref().filter(|(before, _)| *before == known.version) {
-            return changes.to_vec();
-        }
+        self.steps.since(known.version, || self.differences(known)).to_vec()
+    }
+
+    fn differences(&self, known: &Self) -> Arc<[Change]> {
         let keys: BTreeSet<&Key> = match self.recent.since(known.version) {
             Some(keys) => keys.collect(),
             None => known.entries.keys().chain(self.entries.keys()).collect(),
@@ -215,10 +243,8 @@ impl Tables {
                 self.by_network.remove_mut(network);
                 continue;
             }
-            let before = std::mem::replace(&mut table.version, version);
+            (table.version, table.steps) = (version, Arc::default());
             if !is_new {
-                let change = |key: &Key| new.get(key).cloned().map_or_else(|| Change::Remove(key.clone()), Change::Put);
-                table.step = Some((before, set.iter().map(change).collect()));
                 let most = table.entries.size().max(RECENT_MIN);
                 table.recent.note(version, set, most);
             }
