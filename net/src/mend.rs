@@ -1,7 +1,7 @@
 //! What others have taken from containers that run is put back by whoever comes next: without an agent nobody else does.
 //!
-//! Called by `connect` for a container on networks, which looks at the links, and by `cli/engine` for every command, which only
-//! asks whether there are rules. Invariant: that it fails is no reason to fail what somebody really wants.
+//! Called by `connect` where it plans the shared rules whole, which looks at the links, and by `cli/engine` for every command, which
+//! only asks whether there are rules. Invariant: that it fails is no reason to fail what somebody really wants.
 
 use std::collections::BTreeSet;
 

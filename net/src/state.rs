@@ -1,7 +1,7 @@
 //! Everything that is known on disk: networks, connected sandboxes, the node's intent.
 //!
-//! Read by every call of [`crate::Net`] under its lock, but for those that concern one container alone; plan reads nothing
-//! else. Each record has one writer: the call that holds the lock.
+//! Read by every call of [`crate::Net`] under its lock, but for those that concern one container alone or take out its share
+//! only; plan reads nothing else. Each record has one writer: the call that holds the lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};

@@ -1,8 +1,8 @@
 //! What the leader tells its nodes, one snapshot for all of them: the view, the swarm's managers and roots, and for each
 //! network one table of who answers there.
 //!
-//! This is the dispatcher's core. It has no clock, no lock and no stream, so that a simulated swarm can drive it as the
-//! leader does:
+//! This is the dispatcher's core. It has no clock and no stream, and its one lock only keeps an answer from being found twice
+//! (`Steps`), so that a simulated swarm can drive it as the leader does:
 //!
 //! ```text
 //! let mut directory = Directory::new(view);            when this manager begins to lead
