@@ -266,6 +266,9 @@ proptest! {
         let mut directory = Directory::default();
         let mut agents: BTreeMap<String, Agent> = nodes().map(|id| (id, Agent::default())).collect();
         agents.iter_mut().for_each(|(id, agent)| _ = agent.hear(&directory.tables(), id));
+        // Sessions that are slow, each in its own way: several earlier versions of a table are known at a time.
+        let slow = |id: String| [2, 3, 5, 7, 11].map(|every| (id.clone(), every, Agent::default()));
+        let mut slow: Vec<(String, usize, Agent)> = nodes().flat_map(slow).collect();
         for (index, step) in deeds.into_iter().enumerate() {
             let actions = deed(&view, step);
             commit(&mut view, actions);
@@ -287,6 +290,10 @@ proptest! {
                     agent.hear(&tables, id);
                 }
                 prop_assert!(agent.knows(&all_of(&view, id)), "{id} at {index}");
+            }
+            for (id, every, agent) in slow.iter_mut().filter(|(_, every, _)| index % every == 0) {
+                agent.hear(&tables, id);
+                prop_assert!(agent.knows(&all_of(&view, id)), "{id}, every {every}, at {index}");
             }
         }
     }
