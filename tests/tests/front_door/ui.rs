@@ -32,6 +32,8 @@ fn picture(printed: &str) -> String {
                 let mut at = numbers.split(['[', ';', 'H']).filter_map(|number| number.parse::<usize>().ok());
                 (y, x) = (at.next().unwrap_or(1) - 1, at.next().unwrap_or(1) - 1);
             }
+            // The other screen is left: nothing of it is seen until it is drawn again.
+            Some('l') if numbers == "[?1049l" => lines.iter_mut().for_each(|line| line.fill(' ')),
             Some('J') => lines.iter_mut().for_each(|line| line.fill(' ')),
             _ => {}
         }
@@ -73,7 +75,8 @@ fn a_swarm_is_seen_as_it_moves() {
     wait_line(&terminal, "web.1 ", &["running"]);
     terminal.send("s").unwrap();
     terminal.expect("# ").unwrap();
-    terminal.send("echo in-$((40 + 2))-here; exit\n").unwrap();
+    // Keys are the shell's for as long as it runs.
+    terminal.send("echo in-$((40 + 2))-here; sleep 0.5; exit\n").unwrap();
     terminal.expect("in-42-here").unwrap();
     wait_line(&terminal, "web.1 ", &["running"]);
     terminal.send("3").unwrap();
