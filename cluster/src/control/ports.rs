@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::ControlService;
 use crate::error::Error;
-use crate::model::{DATA_PATH_PORT_DEFAULT, IMAGE_PORT, PortConfig, PortProtocol};
+use crate::model::{DATA_PATH_PORT_DEFAULT, NODE_PORT, PortConfig, PortProtocol};
 use crate::store::View;
 
 /// Within so many milliseconds a node has told that a container's ports are free.
@@ -60,7 +60,7 @@ fn check_own_ports(view: &View, ports: &[PortConfig]) -> Result<(), Error> {
             "the managers listen there"
         } else if (port.protocol, port.published_port) == (PortProtocol::Udp, data_path) {
             "its networks' traffic comes in there"
-        } else if (port.protocol, port.published_port) == (PortProtocol::Tcp, IMAGE_PORT.into()) {
+        } else if (port.protocol, port.published_port) == (PortProtocol::Tcp, NODE_PORT.into()) {
             "nodes get images from each other there"
         } else {
             continue;

@@ -23,7 +23,7 @@ use crate::api::{
     TellImagesRequest,
 };
 use crate::executor::{ImagePeer, ImagePeers, ImageShelf};
-use crate::model::{IMAGE_PORT, NodeId};
+use crate::model::{NODE_PORT, NodeId};
 use crate::surroundings::Clock;
 use crate::timing::Timing;
 use crate::wire::{self, Lane, Managers, Tls};
@@ -72,9 +72,11 @@ impl Exchange {
     }
 
     /// Serves the other nodes at `addr`, where they send everything else, until `stop`; tells each leader what is here.
+    /// What is `beside` is answered at the same port.
     pub(crate) async fn run(
         self,
         addr: &str,
+        beside: Routes,
         session: watch::Receiver<Option<SessionMessage>>,
         stop: CancellationToken,
     ) {
@@ -82,11 +84,11 @@ impl Exchange {
         // Cancel safe: nobody has connected before it is served.
         let listener = tokio::select! {
             () = stop.cancelled() => None,
-            listener = listen(SocketAddr::new(ip, IMAGE_PORT), self.shared.clock.as_ref()) => Some(listener),
+            listener = listen(SocketAddr::new(ip, NODE_PORT), self.shared.clock.as_ref()) => Some(listener),
         };
         let Some(listener) = listener else { return };
         let (tls, timing, clock) = (self.shared.tls.clone(), self.shared.timing, self.shared.clock.clone());
-        let routes = Routes::new(LayersServer::new(self.clone())).prepare();
+        let routes = beside.add_service(LayersServer::new(self.clone())).prepare();
         let serving = wire::serve(listener, tls, timing, clock, routes, stop.clone());
         let telling = async {
             // Cancel safe: who leads is told anew by the next agent.
@@ -188,7 +190,7 @@ impl Shared {
         if self.is_avoided(&node) {
             return None;
         }
-        let addr = SocketAddr::new(ip, IMAGE_PORT);
+        let addr = SocketAddr::new(ip, NODE_PORT);
         let connecting = wire::channel_to_node(addr, &node, &self.tls, self.timing);
         let limit = self.timing.scale(REACH_MS);
         let reason = match self.clock.limit(limit, connecting).await {

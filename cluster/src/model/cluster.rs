@@ -9,8 +9,8 @@ use super::{ClusterId, ClusterSpec, LimitedToken, Meta, NetworkKey, NodeId, Plac
 
 /// UDP port of VXLAN (RFC 7348, section 5), where a swarm has chosen no other.
 pub(crate) const DATA_PATH_PORT_DEFAULT: u32 = 4789;
-/// TCP port at which nodes get images from each other: docker's have it for what they tell each other.
-pub(crate) const IMAGE_PORT: u16 = 7946;
+/// TCP port at which every node is reached, for its images and by managers that have moved: docker's have it for their gossip.
+pub(crate) const NODE_PORT: u16 = 7946;
 /// Tasks kept of each slot, where the settings name none.
 pub(crate) const HISTORY_DEFAULT: i64 = 5;
 /// Time between two heartbeats of a node, where the settings name none.

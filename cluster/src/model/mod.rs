@@ -46,7 +46,7 @@ pub(crate) use autoscale::Load;
 pub(crate) use blob::{Blob, RESTART, is_way_to_tell};
 pub use blob::{BlobReferenceError, blob_references, check_blob_references};
 pub(crate) use cluster::{
-    Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, IMAGE_PORT, check_heartbeat,
+    Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, NODE_PORT, check_heartbeat,
 };
 pub use freshness::{NOT_ADJUSTED, is_dirty};
 pub(crate) use freshness::{ports_fit, renewed, replaces};

@@ -1,13 +1,14 @@
 //! A node in a swarm: its worker always, its manager while it has the role, its certificate kept valid.
 
 mod certificate;
+mod moves;
 mod quorum;
 mod recovery;
 mod vitals;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use futures::future::join;
+use futures::future::join3;
 use skep_common::ErrorKind;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
@@ -430,18 +431,18 @@ impl Active {
         while !self.stop.is_cancelled() {
             let stop = self.stop.child_token();
             *self.worker.lock().unwrap_or_else(PoisonError::into_inner) = stop.clone();
-            join(self.work_until(stop.clone()), self.exchange_images(stop)).await;
+            join3(self.work_until(stop.clone()), self.serve_nodes(stop.clone()), self.call_on_nodes(stop)).await;
         }
     }
 
-    /// Gives images to other nodes, and has the machine ask them for its own.
-    async fn exchange_images(&self, stop: CancellationToken) {
+    /// Gives images to other nodes, has the machine ask them for its own, and hears of managers that have moved.
+    async fn serve_nodes(self: &Arc<Self>, stop: CancellationToken) {
         let Some(shelf) = self.config.executor.shelf() else { return };
         let clock = self.config.surroundings.clock.clone();
         let exchange = Exchange::new(shelf, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
         self.config.executor.meet(Arc::new(exchange.clone()));
         let addr = self.state().data_path_addr.clone();
-        exchange.run(&addr, self.session.subscribe(), stop).await;
+        exchange.run(&addr, self.hear_of_moves(), self.session.subscribe(), stop).await;
     }
 
     async fn work_until(&self, stop: CancellationToken) {
@@ -544,18 +545,7 @@ impl Active {
             {
                 manager.addr.clone_from(&own.advertise_addr);
             }
-            self.managers.set(managers.clone());
-            let known: Vec<KnownManager> =
-                managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
-            let changed = {
-                let mut state = self.state();
-                let changed = state.managers != known;
-                state.managers = known;
-                changed.then(|| state.clone())
-            };
-            if let Some(state) = changed {
-                self.files.save_state(&state)?;
-            }
+            self.know_managers(managers)?;
         }
         let wanted = message.node.as_ref().map(api::Node::role);
         if wanted.is_some_and(|role| role != self.role()) {
@@ -569,6 +559,20 @@ impl Active {
             manager.confirm(node.manager_status.as_ref()).await;
         }
         Ok(())
+    }
+
+    /// Asks these from now on, also after a restart.
+    fn know_managers(&self, managers: Vec<api::ManagerPeer>) -> Result<(), NodeError> {
+        let known: Vec<KnownManager> =
+            managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
+        self.managers.set(managers);
+        let changed = {
+            let mut state = self.state();
+            let changed = state.managers != known;
+            state.managers = known;
+            changed.then(|| state.clone())
+        };
+        changed.map_or(Ok(()), |state| self.files.save_state(&state))
     }
 
     /// Makes the manager run or not run, as the certificate says; starts it again when it has failed.

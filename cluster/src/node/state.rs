@@ -38,6 +38,9 @@ pub(super) struct State {
     /// Which of these addresses the machine itself has had: one that it has lost is looked for anew.
     #[serde(default)]
     pub own: Own,
+    /// Others have known it as a manager at another address, and some may still.
+    #[serde(default)]
+    pub has_moved: bool,
 }
 
 /// Earlier releases did not say: until the machine is seen with it, an address counts as given by the user.
@@ -66,6 +69,7 @@ impl State {
             data_path_addr: addresses.data_path,
             managers,
             own: Own::default(),
+            has_moved: false,
         }
     }
 
@@ -73,6 +77,7 @@ impl State {
     pub(super) fn take_addresses(&mut self, addresses: super::setup::Addresses) {
         for manager in &mut self.managers {
             if manager.node_id == self.node_id || manager.addr == self.advertise_addr {
+                self.has_moved |= manager.addr != addresses.advertise;
                 manager.addr.clone_from(&addresses.advertise);
             }
         }

@@ -203,3 +203,25 @@ fn an_agent_goes_on_without_room_for_its_log() {
     node.skep(&["swarm", "leave", "--force"]).ok();
     assert!(agent.wait().unwrap().success());
 }
+
+#[test]
+fn workers_follow_the_only_manager_to_another_address() {
+    let mut lab = Lab::without_images(3).unwrap();
+    swarm::form(&lab, 1);
+    lab.node(3).kill_agent();
+    lab.readdress(1).unwrap();
+    let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
+    let finds_it = |worker: &Node| {
+        wait_until(Duration::from_secs(90), &format!("{} to know where the manager is", worker.name), || {
+            let known = worker.skep(&["info", "--format", "{{range .Swarm.RemoteManagers}}{{.Addr}}{{end}}"]);
+            (known.stdout.trim() == format!("{}:2377", one.address)).then_some(()).ok_or(known.to_string())
+        });
+        wait_status(one, &worker.name, "Ready");
+    };
+    finds_it(two);
+    // Also one that was off meanwhile, and when the manager's agent has forgotten all but its files.
+    one.kill_agent();
+    one.start_agent().unwrap();
+    three.start_agent().unwrap();
+    finds_it(three);
+}
