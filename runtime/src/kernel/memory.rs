@@ -39,10 +39,23 @@ impl Handed {
     ///
     /// # Errors
     /// There is no memory, or no descriptor left.
-    pub(crate) fn new(contents: &[Vec<u8>]) -> io::Result<Self> {
+    pub(crate) fn new<'a>(contents: impl IntoIterator<Item = &'a Vec<u8>>) -> io::Result<Self> {
         let mut file = File::from(memfd_create(c"skep-files", MFdFlags::MFD_CLOEXEC)?);
-        contents.iter().try_for_each(|content| file.write_all(content))?;
-        Ok(Self { file, sizes: contents.iter().map(|content| content.len() as u64).collect() })
+        let sizes = contents.into_iter().map(|content| file.write_all(content).map(|()| content.len() as u64));
+        let sizes = sizes.collect::<io::Result<_>>()?;
+        Ok(Self { file, sizes })
+    }
+
+    /// The same, but for those that have a size: they are in `news`, as another process has sent them.
+    ///
+    /// # Errors
+    /// As of [`Handed::new`] and [`Handed::read`].
+    pub(crate) fn changed(&self, news: File, sizes: &[Option<u64>]) -> io::Result<Self> {
+        let mut contents = self.read()?;
+        let news = Self::received(news, sizes.iter().flatten().copied().collect()).read()?;
+        let places = contents.0.iter_mut().zip(sizes).filter(|(_, size)| size.is_some());
+        places.zip(news.0).for_each(|((content, _), new)| *content = new);
+        Self::new(&contents.0)
     }
 
     /// As another process has sent them.

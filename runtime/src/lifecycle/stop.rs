@@ -150,18 +150,25 @@ impl Runtime {
         self.ask(&record.id, &Request::Kill { signal })
     }
 
-    /// Changes what a running container's files in memory hold, in their order. The program gets the signal of each file
-    /// that is not as it was; asked for twice, nothing more happens.
+    /// Changes what a running container's files in memory hold, in their order; `None` leaves one as it is. The program gets
+    /// the signal of each file that is not as it was; asked for twice, nothing more happens.
     ///
     /// # Errors
-    /// [`Error::InvalidSignal`], [`Error::NotRunning`], or there is no memory.
-    pub fn replace_files(&self, name_or_id: &str, contents: &[Vec<u8>], signals: &[Option<String>]) -> Result<()> {
+    /// [`Error::InvalidSignal`], [`Error::NotRunning`], or there is no memory. A shim of an earlier release leaves out
+    /// none, and refuses.
+    pub fn replace_files(
+        &self,
+        name_or_id: &str,
+        contents: &[Option<Vec<u8>>],
+        signals: &[Option<String>],
+    ) -> Result<()> {
         let signals = signals.iter().map(|signal| signal.as_deref().map(signal::parse).transpose());
         let signals = signals.collect::<Result<_, _>>()?;
         let id = self.resolve(name_or_id)?;
-        let handed = Handed::new(contents).map_err(Error::system("memfd_create"))?;
+        let handed = Handed::new(contents.iter().flatten()).map_err(Error::system("memfd_create"))?;
         let source = format!("/proc/{}/fd/{}", process::own_id().pid, handed.as_fd().as_raw_fd()).into();
-        self.ask(&id, &Request::Files { source, sizes: handed.sizes().to_vec(), signals })
+        let sizes = contents.iter().map(|content| content.as_ref().map(|bytes| bytes.len() as u64)).collect();
+        self.ask(&id, &Request::Files { source, sizes, signals })
     }
 
     /// Has a running container stop by itself after `left`, unless it is told the same again before; `None`: it may go on.

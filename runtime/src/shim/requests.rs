@@ -13,7 +13,6 @@ use super::{Shim, begin};
 use crate::error::{DisplayChain, Error, Result};
 use crate::kernel::Namespace;
 use crate::kernel::cgroup::Paths as Cgroup;
-use crate::kernel::memory::Handed;
 use crate::kernel::sys;
 use crate::lifecycle::launch::Launch;
 use crate::lifecycle::start::DnsSockets;
@@ -155,9 +154,9 @@ impl Shim {
     }
 
     /// Changes what the files in memory hold, now and for later lives, and tells the program.
-    fn replace_files(&mut self, source: &Path, sizes: &[u64], signals: &[Option<i32>]) -> Result<()> {
+    fn replace_files(&mut self, source: &Path, sizes: &[Option<u64>], signals: &[Option<i32>]) -> Result<()> {
         let failed = || Error::system("read what files in memory hold");
-        self.files = Handed::received(File::open(source).map_err(failed())?, sizes.to_vec());
+        self.files = File::open(source).and_then(|news| self.files.changed(news, sizes)).map_err(failed())?;
         let contents = self.files.read().map_err(failed())?;
         let mut wanted = BTreeSet::new();
         let replaced = match self.phase.life().and_then(|life| life.memory_files.as_ref()) {

@@ -83,8 +83,8 @@ pub(crate) enum Request {
     /// name server, which it has from now on.
     Names,
     /// New contents of the files in memory, one after the other in the file at `source`, which exists until `DONE`. A
-    /// signal follows for each file that changed and has one.
-    Files { source: PathBuf, sizes: Vec<u64>, signals: Vec<Option<i32>> },
+    /// signal follows for each file that changed and has one. One without a size stays as it is.
+    Files { source: PathBuf, sizes: Vec<Option<u64>>, signals: Vec<Option<i32>> },
     /// Stop by itself at this time (milliseconds since the machine's start, those in which it slept included), unless a
     /// later one is said before; `None`: go on. Then `DONE`.
     Lease { until_ms: Option<u64> },

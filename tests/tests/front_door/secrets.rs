@@ -162,3 +162,34 @@ fn a_new_version_reaches_running_services() {
     let wrong = ["secret", "update", "--on-change", "often", "db", &file("fifth")];
     node.skep(&wrong).fails_saying(1, &["invalid on-change \"often\": use restart, signal=NAME"]);
 }
+
+#[test]
+fn a_broken_template_holds_back_no_other_file() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::form(&lab, 1);
+    let path = lab.directory().join("content");
+    let store = |words: &[&str], text: &str| {
+        fs::write(&path, text).unwrap();
+        node.skep(&[words, &[&path.display().to_string()]].concat()).ok();
+    };
+    store(&["secret", "create", "db"], "first");
+    store(&["config", "create", "--template-driver", "golang", "app"], " {{.Service.Name}}");
+    let files = ["--secret", "source=db,on-change=none", "--config", "source=app,on-change=none"];
+    node.skep(&[&["service", "create", "--name", "web"], &files[..], &["busybox", "sleep", "100000"]].concat()).ok();
+    let container = swarm::container_of(node, "web");
+    let shows = |contents: &str, error: &str| {
+        wait_until(Duration::from_secs(60), &format!("{contents:?} and {error:?}"), || {
+            let read = node.skep(&["exec", &container, "cat", "/run/secrets/db", "/app"]).ok();
+            let told = node.skep(&["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"]).ok();
+            let is_told = told.contains(error) && told.is_empty() == error.is_empty();
+            (read == contents && is_told).then_some(()).ok_or(format!("{read:?} and {told:?}"))
+        });
+    };
+    store(&["config", "update", "-d", "app"], "{{secret \"other\"}}");
+    shows("first web", "config app cannot be expanded");
+    store(&["secret", "update", "-d", "db"], "second");
+    shows("second web", "config app cannot be expanded");
+    store(&["config", "update", "-d", "app"], " mended");
+    shows("second mended", "");
+}

@@ -193,7 +193,8 @@ impl Controller for TaskController {
 
     async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
         let begun = Instant::now();
-        let contents = Facts::new(&self.task, &hostname()).contents(&self.task, blobs)?;
+        let contents = Facts::new(&self.task, &hostname()).contents(&self.task, blobs);
+        let contents = contents.into_iter().collect::<Result<Vec<_>, _>>()?;
         let start = self.on_container(move |machine, id| {
             let id = id.ok_or_else(|| ExecutorError::Fatal("the task's container is gone".to_owned()))?;
             let (_, state) = machine.runtime.record(&id).map_err(of_runtime)?;
@@ -229,7 +230,10 @@ impl Controller for TaskController {
     }
 
     async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
-        let contents = Facts::new(&self.task, &hostname()).contents(&self.task, blobs)?;
+        // A file whose template is broken keeps what it has, and holds back no other: a password may have to change now.
+        let mut broken = None;
+        let contents = Facts::new(&self.task, &hostname()).contents(&self.task, blobs).into_iter();
+        let contents: Vec<_> = contents.map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
         let references = blob_references(&self.task.spec.container).zip(blobs);
         let signals: Vec<_> =
             references.map(|((_, reference), new)| reference.signal(new).map(str::to_owned)).collect();
@@ -239,7 +243,7 @@ impl Controller for TaskController {
                 // It ended meanwhile.
                 Err(Error::NotRunning(_)) => Ok(()),
                 Err(error) if error.is_not_found() => Ok(()),
-                changed => changed.map_err(of_runtime),
+                changed => broken.map_or_else(|| changed.map_err(of_runtime), Err),
             }
         })
         .await

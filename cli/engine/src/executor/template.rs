@@ -38,11 +38,9 @@ impl Facts {
         expanded.map_err(|error| ExecutorError::Fatal(format!("cannot expand {text:?}: {error}")))
     }
 
-    /// What the files of a task's secrets and configs hold, in the order of [`blob_references`].
-    ///
-    /// # Errors
-    /// A template that cannot be expanded. **No error shows what a secret holds**, nor what was made of one.
-    pub(super) fn contents(&self, task: &Task, blobs: &[Arc<AssignedBlob>]) -> Result<Vec<Vec<u8>>, ExecutorError> {
+    /// What the files of a task's secrets and configs hold, in the order of [`blob_references`], or why a template cannot be
+    /// expanded. **No error shows what a secret holds**, nor what was made of one.
+    pub(super) fn contents(&self, task: &Task, blobs: &[Arc<AssignedBlob>]) -> Vec<Result<Vec<u8>, ExecutorError>> {
         blobs
             .iter()
             .map(|blob| if blob.is_template { self.filled(task, blob, blobs) } else { Ok(blob.data.to_vec()) })
@@ -142,7 +140,7 @@ mod tests {
         };
         let app = |text: &str| {
             let blobs = [blob(BlobKind::Secret, "hunter2", false), blob(BlobKind::Config, text, true)];
-            facts.contents(&task, &blobs).map(|contents| String::from_utf8(contents[1].clone()).unwrap())
+            facts.contents(&task, &blobs).remove(1).map(|content| String::from_utf8(content).unwrap())
         };
         let text = r#"{{.Service.Name}}:{{secret "password"}}@{{env "WHO"}}{{env "NONE"}}"#;
         assert_eq!(app(text).unwrap(), "web:hunter2@host1");
@@ -157,7 +155,7 @@ mod tests {
             assert!(!error.contains("hunter2"), "{hostile}: {error}");
         }
         let secret = [blob(BlobKind::Secret, "{{hunter2}}", true), blob(BlobKind::Config, "", false)];
-        let error = facts.contents(&task, &secret).unwrap_err().to_string();
+        let error = facts.contents(&task, &secret).remove(0).unwrap_err().to_string();
         assert_eq!(error, "secret it cannot be expanded");
     }
 }
