@@ -41,21 +41,37 @@ impl Stamp {
 /// An entry as it is now; `None` where it is gone.
 pub(crate) type Amendment<K, V> = (K, Option<V>);
 
+/// What has changed of a file's entries, and of its others if it has two kinds.
+#[derive(Debug, Clone)]
+pub(crate) struct Changes<K, V, L = (), W = ()> {
+    pub(crate) entries: Vec<Amendment<K, V>>,
+    pub(crate) others: Vec<Amendment<L, W>>,
+}
+
+impl<K, V> From<Vec<Amendment<K, V>>> for Changes<K, V> {
+    fn from(entries: Vec<Amendment<K, V>>) -> Self {
+        Self { entries, others: Vec::new() }
+    }
+}
+
 /// The file of amendments.
 #[derive(Serialize, Deserialize)]
-struct Written<E> {
+struct Written<E, O> {
     amends: Stamp,
     entries: Vec<E>,
+    #[serde(default = "Vec::new")]
+    others: Vec<O>,
 }
 
 /// What the one writer of a file knows of it.
 #[derive(Debug)]
-pub(crate) struct Amended<K, V> {
+pub(crate) struct Amended<K, V, L = (), W = ()> {
     stamp: Option<Stamp>,
     entries: BTreeMap<K, Option<V>>,
+    others: BTreeMap<L, Option<W>>,
 }
 
-impl<K: Ord + Serialize, V: Serialize> Amended<K, V> {
+impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> Amended<K, V, L, W> {
     /// Writes the file whole.
     ///
     /// # Errors
@@ -69,7 +85,7 @@ impl<K: Ord + Serialize, V: Serialize> Amended<K, V> {
         } else {
             files::store_news(path, whole)?;
         }
-        Ok(Self { stamp: Stamp::of(path), entries: BTreeMap::new() })
+        Ok(Self { stamp: Stamp::of(path), entries: BTreeMap::new(), others: BTreeMap::new() })
     }
 
     /// Has the file say `whole`, which has `length` entries and differs by `changes` from what it says now.
@@ -81,17 +97,20 @@ impl<K: Ord + Serialize, V: Serialize> Amended<K, V> {
         path: &Path,
         whole: &T,
         length: usize,
-        changes: Vec<Amendment<K, V>>,
+        changes: impl Into<Changes<K, V, L, W>>,
     ) -> Result<()> {
-        if changes.is_empty() {
+        let Changes { entries, others } = changes.into();
+        if entries.is_empty() && others.is_empty() {
             return Ok(());
         }
-        self.entries.extend(changes);
-        let pays = length >= LARGE && self.entries.len() <= length / SHARE;
+        self.entries.extend(entries);
+        self.others.extend(others);
+        let pays = length >= LARGE && self.entries.len() + self.others.len() <= length / SHARE;
         let Some(amends) = self.stamp.filter(|_| pays && self.is_at(path)) else {
             return Self::store(path, whole).map(|stored| *self = stored);
         };
-        files::store_volatile(&amendments_of(path), &Written { amends, entries: self.entries.iter().collect() })
+        let written = Written { amends, entries: self.entries.iter().collect(), others: self.others.iter().collect() };
+        files::store_volatile(&amendments_of(path), &written)
     }
 
     /// Whether the file at `path` is still the one that was written.
@@ -101,7 +120,7 @@ impl<K: Ord + Serialize, V: Serialize> Amended<K, V> {
 
     /// Whether it says everything by itself.
     pub(crate) fn is_whole(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.is_empty() && self.others.is_empty()
     }
 }
 
@@ -116,11 +135,24 @@ pub(crate) fn amendments_of(path: &Path) -> PathBuf {
 /// The amendments cannot be read.
 pub(crate) fn amendments<K, V>(path: &Path, stamp: Option<Stamp>) -> Result<Vec<Amendment<K, V>>>
 where
-    K: DeserializeOwned,
-    V: DeserializeOwned,
+    Amendment<K, V>: DeserializeOwned,
 {
-    let written: Option<Written<Amendment<K, V>>> = load(&amendments_of(path))?;
-    Ok(written.filter(|written| Some(written.amends) == stamp).map(|written| written.entries).unwrap_or_default())
+    changes::<K, V, (), ()>(path, stamp).map(|changes| changes.entries)
+}
+
+/// The same of a file with two kinds of entries.
+///
+/// # Errors
+/// The amendments cannot be read.
+pub(crate) fn changes<K, V, L, W>(path: &Path, stamp: Option<Stamp>) -> Result<Changes<K, V, L, W>>
+where
+    Amendment<K, V>: DeserializeOwned,
+    Amendment<L, W>: DeserializeOwned,
+{
+    let written: Option<Written<_, _>> = load(&amendments_of(path))?;
+    let written = written.filter(|written| Some(written.amends) == stamp);
+    let (entries, others) = written.map(|written| (written.entries, written.others)).unwrap_or_default();
+    Ok(Changes { entries, others })
 }
 
 /// Removes a file with its amendments.
@@ -149,7 +181,7 @@ mod tests {
         file.amend(&path, &"second", LARGE, vec![(1, Some(true)), (2, Some(true))]).unwrap();
         file.amend(&path, &"third", LARGE, vec![(1, None)]).unwrap();
         assert_eq!((load(&path).unwrap(), read(&path)), (Some("first".to_owned()), vec![(1, None), (2, Some(true))]));
-        file.amend(&path, &"fourth", LARGE, (0..=LARGE / SHARE).map(|key| (key, None)).collect()).unwrap();
+        file.amend(&path, &"fourth", LARGE, (0..=LARGE / SHARE).map(|key| (key, None)).collect::<Vec<_>>()).unwrap();
         assert_eq!((load(&path).unwrap(), read(&path)), (Some("fourth".to_owned()), vec![]));
         file.amend(&path, &"small", LARGE - 1, vec![(1, None)]).unwrap();
         assert_eq!((load(&path).unwrap(), file.is_whole()), (Some("small".to_owned()), true));

@@ -304,6 +304,9 @@ pub struct ServiceIntent {
     pub ports: Vec<PublishedPort>,
 }
 
+/// What tells services' presences apart: their network and their id.
+pub(crate) type ServiceKey = (NetworkId, ServiceId);
+
 impl ServiceIntent {
     /// What tells it from others, and orders them.
     pub(crate) fn key(&self) -> (&NetworkId, &ServiceId) {

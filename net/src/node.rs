@@ -208,8 +208,9 @@ impl Net {
         let excerpt = Excerpt::of(&applied.state, &turn.state);
         // While nothing happens, files are made whole: shims of an earlier release know of no amendments.
         match &excerpt {
-            Some(excerpt) if whole.is_none() && applied.record.intent.services == record.intent.services => {
-                applied.file.amend(&path, &record, record.intent.endpoints.len(), excerpt.endpoints.clone())?;
+            Some(excerpt) if whole.is_none() && (excerpt.changes.others.is_empty() || turn.state.has_no_old_shim()) => {
+                let length = record.intent.endpoints.len() + record.intent.services.len();
+                applied.file.amend(&path, &record, length, excerpt.changes.clone())?;
             }
             _ if applied.file.is_whole() && applied.record == record => {}
             _ => applied.file = RecordFile::store(&path, &record)?,

@@ -3,7 +3,7 @@
 //! Read by every call of [`crate::Net`] under its lock, but for those that concern one container alone or take out its share
 //! only; plan reads nothing else. Each record has one writer: the call that holds the lock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
@@ -113,18 +113,20 @@ const VXLAN_OVERHEAD: u32 = 50;
 const ESP_OVERHEAD: u32 = 38;
 const FIRST_MARK: u32 = 0x100;
 
-fn mark_key(service: &ServiceIntent) -> String {
+/// What a service's mark is kept under.
+pub(crate) fn mark_key(service: &ServiceIntent) -> String {
     format!("{}/{}", service.id, service.network)
 }
 
 /// Marks for an intent's services: known ones keep theirs, new ones get the lowest free.
 pub(crate) fn assign_marks(old: &BTreeMap<String, u32>, services: &[Arc<ServiceIntent>]) -> BTreeMap<String, u32> {
-    let keys: BTreeSet<String> = services.iter().map(|service| mark_key(service)).collect();
-    let mut marks: BTreeMap<String, u32> =
-        old.iter().filter(|(key, _)| keys.contains(*key)).map(|(key, mark)| (key.clone(), *mark)).collect();
+    let mut new: HashMap<(&str, &str), &ServiceIntent> =
+        services.iter().map(|service| ((service.id.as_str(), service.network.as_str()), &**service)).collect();
+    let kept = old.iter().filter(|(key, _)| key.split_once('/').is_some_and(|key| new.remove(&key).is_some()));
+    let mut marks: BTreeMap<String, u32> = kept.map(|(key, mark)| (key.clone(), *mark)).collect();
     let used: BTreeSet<u32> = marks.values().copied().collect();
-    let new = keys.into_iter().filter(|key| !old.contains_key(key));
-    marks.extend(new.zip((FIRST_MARK..).filter(|mark| !used.contains(mark))));
+    let new: BTreeSet<String> = new.into_values().map(mark_key).collect();
+    marks.extend(new.into_iter().zip((FIRST_MARK..).filter(|mark| !used.contains(mark))));
     marks
 }
 
@@ -218,6 +220,12 @@ impl State {
     /// Of all sandboxes, by id.
     pub(crate) fn records(&self) -> impl Iterator<Item = &SandboxRecord> + Clone {
         self.sandboxes.values().map(Arc::as_ref)
+    }
+
+    /// Whether no container is of a release that reads a service only from the node's whole record: its shim would close the ports
+    /// of those that it misses. No such release says that a container was connected once.
+    pub(crate) fn has_no_old_shim(&self) -> bool {
+        self.records().all(|record| record.first || record.alone)
     }
 
     pub(crate) fn gateway_bridge(&self) -> Option<&NetworkDefinition> {

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use itertools::{EitherOrBoth, Itertools};
 
-use crate::amended::Amendment;
+use super::record::RecordChanges;
 use crate::diff::{self, Op};
 use crate::ids::{NetworkId, ServiceId};
-use crate::intent::{EndpointKey, NodeIntent, OverlayEndpoint};
+use crate::intent::{NodeIntent, OverlayEndpoint, ServiceIntent};
 use crate::model::{Place, Plan};
 use crate::plan;
 use crate::state::{NodeRecord, State};
@@ -28,8 +28,8 @@ pub(crate) struct Excerpt {
     pub(crate) after: State,
     /// The overlays on which something differs.
     pub(crate) networks: BTreeSet<NetworkId>,
-    /// The endpoints that differ, as they are now.
-    pub(crate) endpoints: Vec<Amendment<EndpointKey, Arc<OverlayEndpoint>>>,
+    /// The endpoints and services that differ, as they are now.
+    pub(super) changes: RecordChanges,
 }
 
 impl Excerpt {
@@ -57,11 +57,18 @@ impl Excerpt {
         let amendment = |(old, new): &(Option<&Arc<OverlayEndpoint>>, Option<&Arc<OverlayEndpoint>>)| {
             old.or(*new).map(|endpoint| ((endpoint.network.clone(), endpoint.address), new.cloned()))
         };
+        let marked = |(before, now): &(Option<&Arc<ServiceIntent>>, Option<&Arc<ServiceIntent>>)| {
+            let marked = now.and_then(|service| Some((Arc::clone(service), new.mark(service)?)));
+            before.or(*now).map(|service| ((service.network.clone(), service.id.clone()), marked))
+        };
         Some(Self {
             before: side(before, old, changed.iter().filter_map(|(old, _)| *old).collect()),
             after: side(after, new, changed.iter().filter_map(|(_, new)| *new).collect()),
             networks: networks.cloned().collect(),
-            endpoints: changed.iter().filter_map(amendment).collect(),
+            changes: RecordChanges {
+                entries: changed.iter().filter_map(amendment).collect(),
+                others: listed.iter().filter_map(marked).collect(),
+            },
         })
     }
 

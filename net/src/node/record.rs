@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use skep_common::files::load;
 
-use crate::amended::{self, Amended, Stamp};
+use crate::amended::{self, Amended, Changes, Stamp};
 use crate::error::{Error, Result};
-use crate::intent::{EndpointKey, NodeIntent, OverlayEndpoint};
+use crate::intent::{EndpointKey, NodeIntent, OverlayEndpoint, ServiceIntent, ServiceKey};
 use crate::linux::Linux;
 use crate::model::{Family, Place};
 use crate::net::Net;
@@ -20,8 +20,14 @@ use crate::{ipam, names};
 /// MTU taken for the underlay when no link holds the data-path address, in octets.
 const USUAL_MTU: u32 = 1500;
 
-/// The record's file, whose endpoints are amended.
-pub(super) type RecordFile = Amended<EndpointKey, Arc<OverlayEndpoint>>;
+/// A service with its mark.
+type Marked = (Arc<ServiceIntent>, u32);
+
+/// The record's file, whose endpoints and services are amended.
+pub(super) type RecordFile = Amended<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, Marked>;
+
+/// What has changed of them.
+pub(super) type RecordChanges = Changes<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, Marked>;
 
 impl Net {
     /// The node's record, without strays; `None` outside of a swarm. Who has written it need not read it.
@@ -35,12 +41,7 @@ impl Net {
         }
         let Some(stamp) = Stamp::of(&path) else { return Ok(None) };
         let Some(mut record) = load::<NodeRecord>(&path)? else { return Ok(None) };
-        let amendments: BTreeMap<EndpointKey, Option<Arc<OverlayEndpoint>>> =
-            amended::amendments(&path, Some(stamp))?.into_iter().collect();
-        let amended: BTreeSet<_> = amendments.keys().map(|(network, address)| (network, *address)).collect();
-        record.intent.endpoints.retain(|endpoint| !amended.contains(&endpoint.key()));
-        record.intent.endpoints.extend(amendments.into_values().flatten());
-        record.intent = record.intent.without_strays();
+        amend(&mut record, amended::changes(&path, Some(stamp))?);
         Ok(Some(Arc::new(record)))
     }
 
@@ -100,6 +101,24 @@ impl Net {
             intent,
         })
     }
+}
+
+/// Takes in what has changed since the record was written.
+fn amend(record: &mut NodeRecord, changes: RecordChanges) {
+    let (endpoints, services) = (BTreeMap::from_iter(changes.entries), BTreeMap::from_iter(changes.others));
+    let (intent, marks) = (&mut record.intent, Arc::make_mut(&mut record.marks));
+    let amended: BTreeSet<_> = endpoints.keys().map(|(network, address)| (network, *address)).collect();
+    intent.endpoints.retain(|endpoint| !amended.contains(&endpoint.key()));
+    intent.endpoints.extend(endpoints.into_values().flatten());
+    let amended: BTreeSet<_> = services.keys().map(|(network, id)| (network, id)).collect();
+    for service in intent.services.extract_if(.., |service| amended.contains(&service.key())) {
+        marks.remove(&state::mark_key(&service));
+    }
+    for (service, mark) in services.into_values().flatten() {
+        marks.insert(state::mark_key(&service), mark);
+        intent.services.push(service);
+    }
+    record.intent = record.intent.without_strays();
 }
 
 /// Over which balancers clients of the mesh come in, on any node.

@@ -195,6 +195,34 @@ fn others_know_of_a_backend_that_was_written_down_alone() {
 }
 
 #[test]
+fn others_know_of_services_that_were_written_down_alone() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 200));
+        let record = || fs::read(node.net.paths().run_root.join("net/node.json")).unwrap();
+        let apply = |wanted: &NodeIntent| assert!(node.run(|net| net.apply_node(wanted)).unwrap().failures.is_empty());
+        let later = wanted.services.split_off(wanted.services.len() - 4);
+        apply(&wanted);
+        let written = record();
+        // One goes, one gets its mark, one has another port, and one comes with a new mark.
+        wanted.services.drain(..2);
+        wanted.services.extend_from_slice(&later[..2]);
+        apply(&wanted);
+        Arc::make_mut(&mut wanted.services[0]).ports[0].published = 9999;
+        wanted.services.extend_from_slice(&later[2..]);
+        apply(&wanted);
+        assert!(record() == written);
+        let other = Net::open(node.net.paths().clone()).unwrap();
+        let findings = || format!("{:?}", node.run(|_| other.examine(false)).unwrap());
+        let amended = findings();
+        assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
+        assert!(record() != written, "at rest it says all by itself");
+        assert_eq!(amended, findings());
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
 fn a_backend_that_meets_other_rules_than_were_made_brings_back_all() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
