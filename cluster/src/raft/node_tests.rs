@@ -252,13 +252,21 @@ async fn a_dead_leader_is_followed_by_another() {
     let [first, second, third] = three(&directory).await;
     first.write(0..10).await;
     first.stop().await;
-    let next = tokio::select! {
-        () = second.leads() => &second,
-        () = third.leads() => &third,
+    // Where both stand at the same moment, the one that leads first may not be the one that stays.
+    let written = async {
+        while second.node.view().tasks().size() <= 10 {
+            let next = tokio::select! {
+                () = second.leads() => &second,
+                () = third.leads() => &third,
+            };
+            if next.node.propose(vec![create(Task { id: "later".into(), ..Task::default() })]).await.is_ok() {
+                break;
+            }
+        }
     };
-    next.write(10..20).await;
-    second.has_tasks(20).await;
-    third.has_tasks(20).await;
+    tokio::time::timeout(LIMIT, written).await.unwrap();
+    second.has_tasks(11).await;
+    third.has_tasks(11).await;
     second.stop().await;
     third.stop().await;
 }
