@@ -15,6 +15,7 @@ pub mod files;
 pub mod health;
 pub mod human;
 pub mod id_map;
+pub mod keyed;
 pub mod limits;
 pub mod mount_point;
 pub mod names;

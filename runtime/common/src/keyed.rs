@@ -1,0 +1,253 @@
+//! Many things, each known by a key, of which few are others from one moment to the next.
+//!
+//! Used for who is on a node's networks, all the way from the managers' word to the kernel. Invariant: a copy shares everything with
+//! its original, so that making it, changing it and finding out what has changed cost what changes, and not what is there.
+
+use std::fmt;
+use std::ops::RangeBounds;
+use std::sync::Arc;
+
+use imbl::ordmap::{self, DiffItem, OrdMap};
+use imbl::shared_ptr::DefaultSharedPtr;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Something that is told from others of its kind by a part of it.
+pub trait Keyed: Eq {
+    /// That part.
+    type Key: Ord + Clone;
+
+    /// What tells it from others, and orders them.
+    fn key(&self) -> Self::Key;
+}
+
+/// Something as it was, and as it is; `None` where it is not there.
+pub type Difference<'a, T> = (Option<&'a Arc<T>>, Option<&'a Arc<T>>);
+
+/// One thing for each key, in the order of the keys. Written down, it is a list.
+pub struct KeyedSet<T: Keyed>(OrdMap<T::Key, Arc<T>>);
+
+impl<T: Keyed> KeyedSet<T> {
+    /// How many there are.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The one with this key.
+    pub fn get(&self, key: &T::Key) -> Option<&Arc<T>> {
+        self.0.get(key)
+    }
+
+    /// All of them.
+    pub fn iter(&self) -> <&Self as IntoIterator>::IntoIter {
+        self.0.values()
+    }
+
+    /// Those with these keys.
+    pub fn range(&self, keys: impl RangeBounds<T::Key>) -> impl Iterator<Item = &Arc<T>> {
+        self.0.range(keys).map(|(_, item)| item)
+    }
+
+    /// What is not the same here as in `before`.
+    pub fn since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = Difference<'a, T>> {
+        before.0.diff(&self.0).map(|difference| match difference {
+            DiffItem::Add(_, new) => (None, Some(new)),
+            DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+            DiffItem::Remove(_, old) => (Some(old), None),
+        })
+    }
+
+    /// Those that `before` has not, or not as they are here.
+    pub fn new_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Arc<T>> {
+        self.since(before).filter_map(|(_, new)| new)
+    }
+
+    /// Adds one, and returns the one that had its key.
+    pub fn insert(&mut self, item: impl Into<Arc<T>>) -> Option<Arc<T>> {
+        let item = item.into();
+        self.0.insert(item.key(), item)
+    }
+
+    /// Takes out the one with this key.
+    pub fn remove(&mut self, key: &T::Key) -> Option<Arc<T>> {
+        self.0.remove(key)
+    }
+
+    /// Takes out all that do not stay.
+    pub fn retain(&mut self, mut stays: impl FnMut(&T) -> bool) {
+        for item in self.clone().iter().filter(|item| !stays(item)) {
+            self.remove(&item.key());
+        }
+    }
+
+    /// Changes those that are meant; their keys, too, may be others then.
+    pub fn change(&mut self, is_meant: impl Fn(&T) -> bool, mut change: impl FnMut(&mut T))
+    where
+        T: Clone,
+    {
+        let mut meant: Vec<T> = self.iter().filter(|item| is_meant(item)).map(|item| T::clone(item)).collect();
+        for item in &mut meant {
+            self.remove(&item.key());
+            change(item);
+        }
+        self.extend(meant);
+    }
+}
+
+impl<T: Keyed> Default for KeyedSet<T> {
+    fn default() -> Self {
+        Self(OrdMap::new())
+    }
+}
+
+impl<T: Keyed> Clone for KeyedSet<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<T: Keyed> PartialEq for KeyedSet<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
+impl<T: Keyed> Eq for KeyedSet<T> {}
+
+impl<T: Keyed + fmt::Debug> fmt::Debug for KeyedSet<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self).finish()
+    }
+}
+
+impl<'a, T: Keyed> IntoIterator for &'a KeyedSet<T> {
+    type Item = &'a Arc<T>;
+    type IntoIter = ordmap::Values<'a, T::Key, Arc<T>, DefaultSharedPtr>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+impl<T: Keyed, I: Into<Arc<T>>> Extend<I> for KeyedSet<T> {
+    fn extend<All: IntoIterator<Item = I>>(&mut self, all: All) {
+        for item in all {
+            self.insert(item);
+        }
+    }
+}
+
+impl<T: Keyed, I: Into<Arc<T>>> FromIterator<I> for KeyedSet<T> {
+    fn from_iter<All: IntoIterator<Item = I>>(all: All) -> Self {
+        let mut set = Self::default();
+        set.extend(all);
+        set
+    }
+}
+
+impl<T: Keyed + Serialize> Serialize for KeyedSet<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.iter().map(Arc::as_ref))
+    }
+}
+
+impl<'de, T: Keyed + Deserialize<'de>> Deserialize<'de> for KeyedSet<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::<T>::deserialize(deserializer).map(Self::from_iter)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::cell::Cell;
+    use std::cmp::Ordering;
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    thread_local!(static COMPARED: Cell<usize> = const { Cell::new(0) });
+
+    /// A key that counts how often it is looked at.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    struct Counted(u32);
+
+    impl Ord for Counted {
+        fn cmp(&self, other: &Self) -> Ordering {
+            COMPARED.set(COMPARED.get() + 1);
+            self.0.cmp(&other.0)
+        }
+    }
+
+    impl PartialOrd for Counted {
+        fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+            Some(self.cmp(other))
+        }
+    }
+
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    struct Item(u32, u8);
+
+    impl Keyed for Item {
+        type Key = Counted;
+
+        fn key(&self) -> Counted {
+            Counted(self.0)
+        }
+    }
+
+    fn even(count: u32) -> KeyedSet<Item> {
+        (0..count).map(|number| Item(2 * number, 0)).collect()
+    }
+
+    proptest! {
+        /// What is skipped as shared is never looked at again: a difference that is missed would stay missed.
+        #[test]
+        fn every_difference_is_found(
+            count in 0_u32..1500,
+            changes in prop::collection::vec((0_u32..3000, 1_u32..40, prop::option::of(0_u8..2)), 0..8),
+        ) {
+            let before = even(count);
+            let mut after = before.clone();
+            for (first, length, value) in changes {
+                for key in first..first + length {
+                    match value {
+                        Some(value) => after.insert(Item(key, value)),
+                        None => after.remove(&Counted(key)),
+                    };
+                }
+            }
+            let mut expected: BTreeMap<u32, Difference<'_, Item>> = BTreeMap::new();
+            before.iter().for_each(|item| expected.entry(item.0).or_default().0 = Some(item));
+            after.iter().for_each(|item| expected.entry(item.0).or_default().1 = Some(item));
+            let expected: Vec<_> = expected.into_values().filter(|(old, new)| old != new).collect();
+            prop_assert_eq!(after == before, expected.is_empty());
+            prop_assert_eq!(after.since(&before).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn one_difference_among_many_is_found_by_a_look_at_few() {
+        let before = even(100_000);
+        let mut after = before.clone();
+        after.insert(Item(77_777, 1));
+        COMPARED.set(0);
+        assert_eq!(after.since(&before).count(), 1);
+        assert!(COMPARED.get() < 500, "{}", COMPARED.get());
+    }
+
+    #[test]
+    fn what_is_changed_is_found_under_its_new_key() {
+        let mut set = even(3);
+        set.change(|item| item.0 > 0, |item| item.0 += 2);
+        set.retain(|item| item.0 > 0);
+        assert_eq!(serde_json::to_string(&set).unwrap(), "[[4,0],[6,0]]");
+        assert_eq!(serde_json::from_str::<KeyedSet<Item>>("[[6,0],[4,0]]").unwrap(), set);
+    }
+}
