@@ -90,7 +90,10 @@ fn shown(blob: &Blob, with_data: bool) -> api::Blob {
 }
 
 fn check_unused(view: &View, blob: &Blob) -> Result<(), Error> {
-    let live = view.services().values().filter(|service| !service.pending_delete && service.uses_blob(&blob.id));
+    let uses = |service: &Service| {
+        service.uses_blob(&blob.id) || view.blobs_of_tasks(service).any(|it| it.blob_id == *blob.id)
+    };
+    let live = view.services().values().filter(|service| !service.pending_delete && uses(service));
     let users: Vec<&str> = live.map(|service| Service::name(service)).collect();
     let (kind, name) = (blob.kind, blob.name());
     match users.as_slice() {

@@ -159,7 +159,11 @@ fn check_unused(view: &View, network: &Network) -> Result<(), Error> {
         is_live(task) && task.desired_state < TaskState::Shutdown && live().any(|service| service.id == task.service_id)
     };
     if let Some(task) = view.tasks_of_network(&network.id).find(|task| stays(task)) {
-        return Err(Error::in_use(format!("network {name} is in use by task {}", task.id)));
+        let service = view.services().get(&task.service_id).map(|service| service.name()).unwrap_or_default();
+        return Err(Error::in_use(format!(
+            "network {name} is in use by task {} of service {service}: `service update --force` replaces it",
+            task.id
+        )));
     }
     if let Some(attachment) = view.attachments().values().find(|attachment| attachment.network_id == network.id) {
         let (container, node) = (&attachment.container_name, &attachment.node_id);

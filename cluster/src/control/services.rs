@@ -21,8 +21,8 @@ use crate::error::Error;
 use crate::logs::Said;
 use crate::model::calendar::Calendar;
 use crate::model::{
-    AutoscaleStatus, LogOptions, Mode, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service,
-    ServiceSpec, Task, UpdateState, UpdateStatus, replaces,
+    AutoscaleStatus, LogOptions, Mode, Phase, PortConfig, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance,
+    Schedule, Service, ServiceSpec, Task, UpdateState, UpdateStatus, replaces,
 };
 use crate::parts;
 use crate::store::{LEVEL, View, create, update};
@@ -286,7 +286,20 @@ fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec) -> Result<Ser
             stored.name()
         )));
     }
+    close_way_out(view, previous, &mut wanted);
     Ok(respecified(view, stored, wanted))
+}
+
+/// Has the tasks replaced of a service that gives up its last port in the mesh, and is on internal networks alone: with their
+/// legs on the mesh's network they would keep their way out.
+fn close_way_out(view: &View, before: &ServiceSpec, wanted: &mut ServiceSpec) {
+    let is_meshed = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
+    let is_internal = |id: &str| view.networks().get(id).is_some_and(|network| network.spec.internal);
+    let networks = &wanted.task.networks;
+    let is_shut_in = !networks.is_empty() && networks.iter().all(|network| is_internal(&network.target));
+    if is_shut_in && is_meshed(before) && !is_meshed(wanted) && wanted.task.force_update == before.task.force_update {
+        wanted.task.force_update = wanted.task.force_update.wrapping_add(1);
+    }
 }
 
 /// The service with another specification, which was checked.
@@ -302,7 +315,11 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec) ->
     // A canary that nobody has promoted is no way back. Where one is being taken back, it is the previous specification.
     let is_unproved = is_under_way && canary(&previous) > 0 && !is_promoted && !goes_back;
     // Nor is an update that has failed.
-    let is_unproved = is_unproved || view.has_failed_update(stored);
+    let has_failed = view.has_failed_update(stored);
+    let is_unproved = is_unproved || has_failed;
+    // Who needs more tasks after an update has failed needs such as work.
+    let only_scales = previous.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..previous.clone() } == wanted;
+    let paused = paused && !(has_failed && only_scales);
     match &stored.previous_spec {
         // Back from an update leads what it has not finished, and not what else is changed meanwhile.
         Some(before) if is_unproved || is_under_way && !redeploys => {
@@ -326,7 +343,7 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec) ->
     }
     service.spec = wanted;
     service.spec_version = view.version() + 1;
-    // Every update takes up a paused one, and clients would take the end of the last one for the end of this.
+    // Every other update takes up a paused one, and clients would take the end of the last one for the end of this.
     if redeploys || paused || !is_under_way {
         service.update_status = None;
     }
@@ -371,6 +388,7 @@ fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &str) -> Res
         )));
     };
     spec::check_service(view, &mut previous, Some(&stored.id))?;
+    close_way_out(view, &stored.spec, &mut previous);
     let mut service = stored.clone();
     service.previous_spec = Some(stored.spec.clone());
     service.previous_spec_version = stored.spec_version;

@@ -278,6 +278,7 @@ fn settle_blobs(view: &View, container: &mut ContainerSpec) -> Result<(), Error>
         reference.blob_id = blob.id.to_string();
         blob.name().clone_into(&mut reference.name);
     }
+    view.settle_in_place(container);
     Ok(())
 }
 

@@ -372,6 +372,56 @@ async fn one_change_of_a_secret_may_be_told_otherwise_than_its_services_say() {
     assert_eq!(kind(change("5", "signal=LOUD").await), Some(BadArgument));
 }
 
+async fn change_secret(control: &ControlService, data: u8, on_change: &str) {
+    let (kind, on_change) = (BlobKind::Secret.into(), on_change.into());
+    let request =
+        UpdateBlobRequest { kind, r#ref: "db".into(), data: vec![data].into(), on_change, ..Default::default() };
+    control.update_blob(Request::new(request)).await.unwrap();
+}
+
+fn service_called(store: &MemoryStore, name: &str) -> Arc<crate::model::Service> {
+    store.view().services_called(name).next().unwrap().clone()
+}
+
+#[tokio::test]
+async fn a_version_stays_while_a_task_has_it() {
+    let (control, store) = with_users_of_a_secret().await;
+    let rolls = service_called(&store, "rolls");
+    let (service_id, spec, desired_state) =
+        (rolls.id.clone(), rolls.spec.task.clone(), crate::model::TaskState::Running);
+    let task = crate::model::Task { id: "t".into(), service_id, spec, desired_state, ..Default::default() };
+    store.propose(vec![create(task)]).await.unwrap();
+    for data in 2..=9 {
+        change_secret(&control, data, "").await;
+    }
+    let kept: Vec<u64> = store.view().blobs().values().flat_map(|blob| &blob.versions).map(|it| it.number).collect();
+    assert_eq!(kept, [1, 5, 6, 7, 8, 9]);
+
+    for name in ["rolls", "follows"] {
+        let (version, spec) = (service_called(&store, name).meta.version, Some(service(name, &[])));
+        let request = UpdateServiceRequest { r#ref: name.into(), version, spec, ..UpdateServiceRequest::default() };
+        control.update_service(Request::new(request)).await.unwrap();
+    }
+    let request = RemoveBlobRequest { kind: BlobKind::Secret.into(), r#ref: "db".into() };
+    let refused = control.remove_blob(Request::new(request)).await.unwrap_err();
+    assert_eq!(refused.to_string(), "secret 'db' is in use by the following service: rolls");
+}
+
+#[tokio::test]
+async fn no_file_goes_back_under_a_program_that_is_not_told() {
+    let (control, store) = with_users_of_a_secret().await;
+    for data in [2, 3] {
+        change_secret(&control, data, "signal=HUP").await;
+    }
+    for expected in [(2, false), (3, true)] {
+        let version = service_called(&store, "rolls").meta.version;
+        let back = UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
+        control.update_service(Request::new(back)).await.unwrap();
+        let secret = service_called(&store, "rolls").spec.task.container.secrets[0].clone();
+        assert_eq!((secret.version, secret.in_place), expected);
+    }
+}
+
 #[tokio::test]
 async fn labels_change_without_another_version() {
     let (control, store) = with_users_of_a_secret().await;
@@ -491,6 +541,28 @@ async fn credentials_stay_while_a_task_may_pull_with_them() {
     store.propose(vec![crate::store::update(task)]).await.unwrap();
     app.update(|container| container.registry_auth = App::header("fifth")).await;
     assert!(!store.view().blobs().contains_key(login.as_str()));
+}
+
+#[tokio::test]
+async fn the_way_out_of_internal_networks_goes_with_the_last_port() {
+    let (control, store) = control().await;
+    let (spec, ipam) =
+        (NetworkSpec { internal: true, ..network("inner") }, store.view().networks()["net1"].ipam.clone());
+    let inner = model::Network::from(Network { id: "net4".into(), spec: Some(spec), ..Network::default() });
+    store.propose(vec![create(model::Network { ipam, vni: 4, ..inner })]).await.unwrap();
+    for (name, networks, is_replaced) in [("shut", &["inner"][..], true), ("open", &["inner", "back"], false)] {
+        let ports = vec![PortConfig { target_port: 80, ..PortConfig::default() }];
+        let endpoint = Some(EndpointSpec { ports, ..EndpointSpec::default() });
+        let spec = Some(ServiceSpec { endpoint, ..service(name, networks) });
+        control.create_service(Request::new(CreateServiceRequest { spec })).await.unwrap();
+        let before = service_called(&store, name);
+        let mut wanted = before.spec.clone();
+        wanted.endpoint.ports.clear();
+        let (version, spec) = (before.meta.version, Some(wanted.into()));
+        let request = UpdateServiceRequest { r#ref: name.into(), version, spec, ..UpdateServiceRequest::default() };
+        control.update_service(Request::new(request)).await.unwrap();
+        assert_eq!(model::replaces(&before.spec, &service_called(&store, name).spec), is_replaced, "{name}");
+    }
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use crate::model::{
 };
 use crate::store::{View, update};
 
-/// How many versions are kept. Older ones that a service has, or goes back to when it is rolled back, are kept beside them.
+/// How many versions are kept. Older ones that a task has, or that a service goes back to when it is rolled back, are kept beside them.
 const VERSIONS_MAX: usize = 5;
 
 impl ControlService {
@@ -144,11 +144,11 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool) -> Decision {
             (reference.version, reference.in_place) = (blob.version, is_way_to_tell(&blob.on_change));
         }
         if !has_other {
-            needed.extend(versions(stored, &blob.id));
+            needed.extend(versions(view, stored, &blob.id));
             continue;
         }
         let service = respecified(view, stored, wanted);
-        needed.extend(versions(&service, &blob.id));
+        needed.extend(versions(view, &service, &blob.id));
         // A job's tasks are not replaced: those that start from now on have it.
         answer.service_ids.extend((!service.spec.mode.is_job()).then(|| service.id.to_string()));
         actions.push(update(service));
@@ -176,9 +176,9 @@ fn pinned<'a>(container: &'a mut ContainerSpec, id: &'a str) -> impl Iterator<It
     all.filter(move |reference| reference.blob_id == id && !reference.is_live())
 }
 
-/// The versions that a service has or may go back to.
-fn versions(service: &Service, id: &str) -> BTreeSet<u64> {
+/// The versions that a service or one of its tasks has, or that it may go back to.
+fn versions(view: &View, service: &Service, id: &str) -> BTreeSet<u64> {
     let specs = service.previous_spec.iter().chain([&service.spec]);
-    let references = specs.flat_map(|spec| blob_references(&spec.task.container));
-    references.filter(|(_, reference)| reference.blob_id == id).map(|(_, reference)| reference.version).collect()
+    let references = specs.flat_map(|spec| blob_references(&spec.task.container)).map(|(_, reference)| reference);
+    references.chain(view.blobs_of_tasks(service)).filter(|it| it.blob_id == id).map(|it| it.version).collect()
 }

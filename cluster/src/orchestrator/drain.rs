@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** a drained node never takes more of a service's tasks at a time than the service allows, whatever became
 //! of the others. What finds no room elsewhere, or could not be there twice, counts as taken. What may be nowhere else
-//! stops with its node.
+//! stops with its node, unless none may be missing.
 
 use super::restart::{must_move, replacement, wants_restart};
 use super::slots::Slot;
@@ -27,17 +27,24 @@ fn is_drained(node: &Node) -> bool {
 pub(super) fn is_leaving(context: &Context<'_>, task: &Task) -> bool {
     let nodes = context.view.nodes();
     let is_there = || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_drained(node));
+    let service = || context.view.services().get(&task.service_id);
     let may_be_elsewhere = || {
-        let service = context.view.services().get(&task.service_id);
-        if service.is_some_and(|service| service.volume_node(task.slot).is_some()) {
-            return false;
-        }
-        let rules = constraints::parse(&task.spec.placement.constraints).unwrap_or_default();
-        // One that is down now may be back before long.
-        nodes.values().any(|node| !is_drained(node) && rules.iter().all(|rule| rule.matches(node)))
+        service().is_none_or(|service| service.volume_node(task.slot).is_none()) && is_admitted_elsewhere(context, task)
     };
+    let may_not_be_missing = || service().is_some_and(|service| max_unavailable(service) == 0);
     // What a job does it does once.
-    task.job_iteration.is_none() && task.is_up() && is_there() && wants_restart(task) && may_be_elsewhere()
+    let goes_on = task.job_iteration.is_none() && task.is_up() && is_there() && wants_restart(task);
+    goes_on && (may_not_be_missing() || may_be_elsewhere())
+}
+
+fn is_admitted_elsewhere(context: &Context<'_>, task: &Task) -> bool {
+    let rules = constraints::parse(&task.spec.placement.constraints).unwrap_or_default();
+    // One that is down now may be back before long.
+    context.view.nodes().values().any(|node| !is_drained(node) && rules.iter().all(|rule| rule.matches(node)))
+}
+
+fn max_unavailable(service: &Service) -> u64 {
+    service.spec.update.and_then(|config| config.max_unavailable).unwrap_or(MAX_UNAVAILABLE_DEFAULT)
 }
 
 /// Whether a task that has not ended cannot be left where it is until another one runs.
@@ -59,8 +66,7 @@ pub(super) struct Budget {
 impl Budget {
     /// Of a service with these slots, and `vacant` ones that are yet to be filled.
     pub(super) fn of(context: &Context<'_>, service: &Service, slots: &[Slot<'_>], vacant: usize) -> Self {
-        let allowed = service.spec.update.and_then(|config| config.max_unavailable).unwrap_or(MAX_UNAVAILABLE_DEFAULT);
-        let allowed = usize::try_from(allowed).unwrap_or(usize::MAX);
+        let allowed = usize::try_from(max_unavailable(service)).unwrap_or(usize::MAX);
         let moving = |slot: &&Slot<'_>| slot.active().rev().skip(1).any(|task| is_leaving(context, task));
         let missing = vacant + slots.iter().filter(|slot| !slot.is_running()).count();
         Self {

@@ -79,8 +79,10 @@ fn occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
 /// Until when a task that is over has to be known still, because its node may not have heard of it: nanoseconds since the
 /// epoch.
 pub(super) fn remembered_until_ns(view: &View, task: &Task) -> Option<i64> {
+    let has_service = || view.services().get(&task.service_id).is_some_and(|service| !service.pending_delete);
+    // One of the same name may follow a service that was removed.
     let is_remembered = task.spec.single
         && task.state() == TaskState::Orphaned
-        && view.services().get(&task.service_id).is_some_and(|service| !service.pending_delete);
+        && (has_service() || !view.nodes().contains_key(&task.node_id));
     is_remembered.then(|| task.applied_at_ns().saturating_add(REMEMBERED_NS))
 }

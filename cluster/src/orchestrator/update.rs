@@ -86,7 +86,11 @@ impl<'a> Progress<'a> {
         let since_version = service.update_since_version();
         let monitor = config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS);
         let watch = if config.delay_ns > monitor { config.delay_ns.saturating_add(SECOND_NS) } else { monitor };
-        let attempts: Vec<&Task> = slot.tasks.iter().copied().filter(|t| t.spec_version >= since_version).collect();
+        // An update that is taken up goes on with the attempt that it has made before, while that is still on its way.
+        let goes_on = !dirty && service.update_state() == UpdateState::Updating;
+        let pending = slot.head().filter(|head| goes_on && head.stands_still_since_ns().is_some());
+        let is_attempt = |t: &&Task| t.spec_version >= since_version || pending.is_some_and(|head| head.id == t.id);
+        let attempts: Vec<&Task> = slot.tasks.iter().copied().filter(is_attempt).collect();
         let updates = slot.tasks.iter().any(|t| t.spec_version < since_version);
         let is_late = |t: &Task| updates && deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
         let failure = attempts.iter().copied().find(|t| failed_early(t, monitor) || is_late(t));
@@ -178,6 +182,7 @@ fn after_failure(
         UpdateFailureAction::Rollback if !rollback && has_way_back => {
             service.spec = service.previous_spec.take().unwrap_or_default();
             let without = give_up_what_is_gone(context.view, &mut service);
+            context.view.settle_in_place(&mut service.spec.task.container);
             service.previous_spec_version = 0;
             service.spec_version = context.view.version() + 1;
             let message = format!("update rolled back {because}{without}");

@@ -68,20 +68,25 @@ fn another_one_is_started_once_the_lost_node_has_surely_stopped_its_own() {
 
 #[test]
 fn a_service_that_is_made_anew_waits_for_the_task_of_the_one_before() {
-    let mut world = World::new(2, 0);
-    world.add_service("s", single(1)).unwrap();
-    world.ticks(8);
-    let node = world.up("s")[0].node_id.clone();
-    world.cut(&node);
-    world.remove_service("s").unwrap();
-    let mut spec = single(1);
-    spec.annotations.name = "s".into();
-    let again = crate::model::Service { id: "again".into(), spec, spec_version: 1, ..Default::default() };
-    world.commit(vec![crate::store::create(again)]);
-    let mut slots = Slots::default();
-    slots.0.extend(world.view.tasks().values().map(|task| (task.id.to_string(), task.slot)));
-    (0..60).for_each(|_| slots.tick(&mut world));
-    assert_eq!(world.up("again").len(), 1);
+    for removes_node in [false, true] {
+        let mut world = World::new(2, 0);
+        world.add_service("s", single(1)).unwrap();
+        world.ticks(8);
+        let node = world.up("s")[0].node_id.clone();
+        world.cut(&node);
+        world.remove_service("s").unwrap();
+        let mut spec = single(1);
+        spec.annotations.name = "s".into();
+        let again = crate::model::Service { id: "again".into(), spec, spec_version: 1, ..Default::default() };
+        world.commit(vec![crate::store::create(again)]);
+        if removes_node {
+            world.commit(vec![remove(ObjectKind::Node, node.as_str())]);
+        }
+        let mut slots = Slots::default();
+        slots.0.extend(world.view.tasks().values().map(|task| (task.id.to_string(), task.slot)));
+        (0..60).for_each(|_| slots.tick(&mut world));
+        assert_eq!(world.up("again").len(), 1);
+    }
 }
 
 #[test]

@@ -438,3 +438,34 @@ fn a_paused_update_that_has_come_through_is_the_way_back_of_the_next() {
     world.update_service("s", image("v3")).unwrap();
     assert_eq!(world.view.services()["s"].previous_spec.as_ref().unwrap().task.container.image, "v2");
 }
+
+#[test]
+fn an_update_that_got_no_further_costs_no_other_task_by_being_taken_up() {
+    let mut world = World::new(3, 0);
+    world.set_fate("slow", Fate::NeverReady);
+    let config = UpdateConfig { progress_deadline_ns: 3 * SECOND, ..one_by_one() };
+    world.add_service("s", with_update(replicated(3, "v1"), config)).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("slow")).unwrap();
+    assert_eq!((watch(&mut world, 30), update_state(&world)), (2, UpdateState::Paused));
+    world.update_service("s", |spec| _ = spec.annotations.labels.insert("a".into(), "b".into())).unwrap();
+    assert_eq!((watch(&mut world, 30), update_state(&world)), (2, UpdateState::Paused));
+    world.update_service("s", image("v2")).unwrap();
+    assert_eq!((watch(&mut world, 60), update_state(&world)), (2, UpdateState::Completed));
+}
+
+#[test]
+fn a_service_whose_update_has_failed_grows_by_what_works() {
+    let mut world = World::new(3, 0);
+    world.set_fate("bad", Fate::FailsToStart);
+    world.add_service("s", replicated(3, "v1")).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("bad")).unwrap();
+    world.ticks(30);
+    world.update_service("s", scale(5)).unwrap();
+    assert_eq!((watch(&mut world, 30), update_state(&world)), (2, UpdateState::Paused));
+    assert_eq!(world.up("s").len(), 4);
+    world.roll_back_service("s").unwrap();
+    world.ticks(30);
+    assert_eq!(world.images("s"), [("v1".to_owned(), 5)].into());
+}

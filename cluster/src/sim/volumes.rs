@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::api::{MountType, ObjectKind};
-use crate::model::{Cluster, Mount, NodeAvailability, ServiceSpec};
+use crate::model::{Cluster, Mount, NodeAvailability, ServiceSpec, UpdateConfig};
 use crate::store::{remove, update};
 
 fn stateful(replicas: u64) -> ServiceSpec {
@@ -81,4 +81,16 @@ fn there_has_to_be_a_volume() {
     let mut spec = stateful(1);
     spec.task.container.mounts.clear();
     assert!(world.add_service("s", spec).unwrap_err().message().contains("needs a local volume with a name"));
+}
+
+#[test]
+fn a_task_that_may_not_be_missing_stays_with_its_volume_on_a_drained_node() {
+    let mut world = world_of(2, 1);
+    let home = places(&world);
+    let config = UpdateConfig { max_unavailable: Some(0), ..UpdateConfig::default() };
+    world.update_service("s", |spec| spec.update = Some(config)).unwrap();
+    world.set_availability(&home[&1], NodeAvailability::Drain).unwrap();
+    world.ticks(20);
+    assert_eq!(places(&world), home);
+    assert!(world.up("s")[0].waits_out.contains("--max-unavailable 0"));
 }

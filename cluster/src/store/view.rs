@@ -11,8 +11,8 @@ use super::recent::{Changed, ObjectId, Recent};
 use super::requests::Requests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::model::{
-    Attachment, AttachmentId, Blob, BlobId, Cluster, ClusterId, Meta, Network, NetworkId, Node, NodeId, Service,
-    ServiceId, Task, TaskId, TaskState, UpdateState, is_dirty,
+    Attachment, AttachmentId, Blob, BlobId, BlobReference, Cluster, ClusterId, ContainerSpec, Meta, Network, NetworkId,
+    Node, NodeId, Service, ServiceId, Task, TaskId, TaskState, UpdateState, blob_references, is_dirty, is_way_to_tell,
 };
 
 /// Why a transaction does not fit on the state that it met.
@@ -136,6 +136,21 @@ impl View {
             wanted.peek().is_some() && wanted.all(|task| task.is_up() && !is_dirty(service, task, node(task)))
         };
         service.update_state() == UpdateState::Paused && !is_through()
+    }
+
+    /// The secrets and configs with which a service's tasks are started again: an update may not have reached them all.
+    pub(crate) fn blobs_of_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a BlobReference> {
+        let tasks = self.tasks_of_service(&service.id).filter(|task| task.is_wanted() && !task.has_completed());
+        tasks.flat_map(|task| blob_references(&task.spec.container)).map(|(_, reference)| reference)
+    }
+
+    /// Has tasks replaced for a version of which they could not be told: how that is done is known of the one in force only.
+    pub(crate) fn settle_in_place(&self, container: &mut ContainerSpec) {
+        for reference in container.secrets.iter_mut().chain(&mut container.configs) {
+            let blob = self.blobs().get(reference.blob_id.as_str());
+            reference.in_place &=
+                blob.is_some_and(|it| it.version == reference.version && is_way_to_tell(&it.on_change));
+        }
     }
 
     /// The services of that name, those that are being removed included.

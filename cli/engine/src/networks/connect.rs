@@ -101,7 +101,7 @@ impl Engine {
         if leases::is_its_services(self, &record, network) {
             return Err(Error::forbidden(format!(
                 "container {} is a task, and would be sent what it cannot get: take network {network} from its service (service \
-                 update --network-rm)",
+                 update --network-rm, or --publish-rm for that of the routing mesh)",
                 record.name
             )));
         }
