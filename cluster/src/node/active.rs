@@ -392,8 +392,8 @@ impl Active {
             let request = api::LeaveRaftRequest { node_id: self.identity().node_id.into() };
             let mut client = api::raft_membership_client::RaftMembershipClient::new(channel);
             match client.leave_raft(request).await {
-                // It was demoted, and has not heard of it yet.
-                Err(status) if kind_of(&status) == ErrorKind::NotAManager => Ok(()),
+                // It was demoted or removed, and has not heard of it yet.
+                Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(()),
                 left => left.map(drop).map_err(|status| crate::wire::explain(&status)),
             }
         };

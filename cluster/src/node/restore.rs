@@ -1,5 +1,8 @@
 //! Making a swarm of a saved state: its services, networks and settings, its authority and join tokens. Its nodes come back
-//! by themselves where they still reach a manager at this node's address, and have to join again elsewhere.
+//! by themselves where they still reach a manager at this node's address, and have to join again elsewhere. A machine with the
+//! name and the address of one of them is that node again.
+
+use std::net::{IpAddr, SocketAddr};
 
 use skep_common::ErrorKind;
 
@@ -9,8 +12,8 @@ use super::state::{Files, Manager, State, availability};
 use super::{NodeConfig, NodeError, bootstrap};
 use crate::api::{InitRequest, RestoreFrom, StoreTransaction};
 use crate::ca::{self, Issued};
-use crate::model::NodeRole;
-use crate::store::create;
+use crate::model::{Node, NodeRole, NodeSpec};
+use crate::store::{View, create, update};
 use crate::wire::Caller;
 
 /// Makes the files of the first manager.
@@ -30,16 +33,26 @@ pub(super) async fn restore(
     let mut view = crate::backup::open(&file, &from.key).map_err(refused)?;
     let listener = bind(&addresses.listen).await?;
     let given = &config.surroundings;
-    let (id, now_ns) = (given.chance.id(), given.clock.now_ns());
+    let description = config.executor.describe(&addresses.data_path).await?;
+    let advertised: Option<SocketAddr> = addresses.advertise.parse().ok();
+    let former = advertised.and_then(|at| former_self(&view, &description.hostname, at.ip()));
+    let id = former.as_ref().map_or_else(|| given.chance.id(), |node| node.id.to_string());
+    let now_ns = given.clock.now_ns();
     let caller = Caller {
         node_id: id.as_str().into(),
         role: NodeRole::Manager,
         cluster_id: view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
-        addr: addresses.advertise.parse().ok(),
+        addr: advertised,
     };
-    let mut node = ca::new_node(&caller, availability(request.availability));
-    node.description = Some(config.executor.describe(&addresses.data_path).await?);
-    let joins = StoreTransaction { actions: vec![create(node)], time_ns: now_ns, ..StoreTransaction::default() };
+    let new = Node { description: Some(description), ..ca::new_node(&caller, availability(request.availability)) };
+    let action = match former {
+        Some(former) => {
+            let spec = NodeSpec { desired_role: new.role, ..former.spec.clone() };
+            update(Node { spec, role: new.role, description: new.description, ..former })
+        }
+        None => create(new),
+    };
+    let joins = StoreTransaction { actions: vec![action], time_ns: now_ns, ..StoreTransaction::default() };
     let joined = view.apply(&joins, view.version() + 1);
     joined.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
     let (key, chain_pem) = ca::issue_own(&view, &id, &config.outside(None), given.clock.now()).await?;
@@ -53,4 +66,12 @@ pub(super) async fn restore(
         bootstrap::save(&files.bootstrap(), &files.disk_key(), &first)
     })?;
     Ok(Ready { listener: Some(listener) })
+}
+
+/// The node that this machine was in the saved swarm: it has that one's labels, and the volumes that tasks keep to.
+fn former_self(view: &View, hostname: &str, address: IpAddr) -> Option<Node> {
+    let is_here = |node: &Node| node.hostname() == hostname && node.status.addr.parse() == Ok(address);
+    // Of a machine that has joined more than once, the last.
+    let known = view.nodes().values().filter(|node| is_here(node) && !node.has_left());
+    known.max_by_key(|node| node.meta.created_at_ns).map(|node| Node::clone(node))
 }

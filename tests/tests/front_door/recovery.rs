@@ -108,6 +108,32 @@ fn a_saved_swarm_is_restored() {
 }
 
 #[test]
+fn the_machine_that_restores_a_swarm_is_the_node_that_it_was() {
+    let lab = Lab::new(1).unwrap();
+    let one = lab.node(1);
+    swarm::init(one);
+    one.skep(&["node", "update", "--label-add", "disk=fast", "node1"]).ok();
+    let place = ["--constraint", "node.labels.disk==fast", "--volume-affinity", "--mount", "src=data,dst=/data"];
+    let stops = ["--stop-grace-period", "0s", "--restart-delay", "100ms"];
+    let program = ["busybox", "sh", "-c", "echo started >>/data/log; sleep 9999"];
+    one.skep(&[&["service", "create", "-d", "--name", "db"][..], &place, &stops, &program].concat()).ok();
+    wait_running(one, "db", 1);
+    let log = || one.skep(&["service", "exec", "db", "cat", "/data/log"]);
+    let wait_for_starts = |count: usize| {
+        wait_until(Duration::from_secs(60), "the task to have started", || {
+            let read = log();
+            (read.code == 0 && read.stdout.lines().count() == count).then_some(()).ok_or(read.to_string())
+        });
+    };
+    wait_for_starts(1);
+    let (nodes, file) = (one.skep(&["node", "ls", "-q"]).ok(), lab.directory().join("saved").display().to_string());
+    one.skep(&["swarm", "snapshot", "save", &file]).ok();
+    one.skep(&["swarm", "snapshot", "restore", "--force", "--advertise-addr", &one.address.to_string(), &file]).ok();
+    assert_eq!(one.skep(&["node", "ls", "-q"]).ok(), nodes);
+    wait_for_starts(2);
+}
+
+#[test]
 fn one_of_three_managers_goes_on_when_the_others_are_lost_for_good() {
     let lab = Lab::new(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
