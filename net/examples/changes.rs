@@ -62,7 +62,7 @@ fn intent(networks: &[Overlay; 2], services: u32) -> Result<NodeIntent, Box<dyn 
                 protocol: PortProtocol::Tcp,
                 masquerade: false,
             };
-            intent.services.push(Arc::new(ServiceIntent {
+            intent.services.insert(ServiceIntent {
                 id: service_id(service)?,
                 name: format!("service-{service}"),
                 aliases: Vec::new(),
@@ -71,9 +71,9 @@ fn intent(networks: &[Overlay; 2], services: u32) -> Result<NodeIntent, Box<dyn 
                 balance: Balance::default(),
                 idle_seconds: None,
                 ports: if ingress { vec![port] } else { Vec::new() },
-            }));
+            });
             for backend in 0..BACKENDS {
-                intent.endpoints.push(endpoint(network, service, 4096 + service * BACKENDS + backend)?);
+                intent.endpoints.insert(endpoint(network, service, 4096 + service * BACKENDS + backend)?);
             }
         }
     }
@@ -118,12 +118,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         let more = cost(&net, &mut intent, |intent, change| {
             for network in &networks {
-                intent.endpoints.push(endpoint(network, services / 2, 60_000 + change)?);
+                intent.endpoints.insert(endpoint(network, services / 2, 60_000 + change)?);
             }
             Ok(())
         })?;
-        let less = cost(&net, &mut intent, |intent, _| {
-            intent.endpoints.truncate(intent.endpoints.len() - networks.len());
+        let less = cost(&net, &mut intent, |intent, change| {
+            for network in &networks {
+                intent.endpoints.remove(&(network.id.clone(), network.address(60_000 + change)));
+            }
             Ok(())
         })?;
         let service = cost(&net, &mut intent, |intent, change| {

@@ -105,6 +105,15 @@ pub(crate) fn load_balancer(backend: Backend) -> &'static dyn LoadBalancer {
 }
 
 const MASKED: &str = "masked";
+const BACKENDS: &str = "backends";
+const CHOOSE: &str = "choose";
+
+/// So many backends of a service get connections: the lower half of a connection's mark says which, the upper of what service.
+const SLOTS: u32 = 1 << 16;
+/// Marks of services begin here.
+pub(crate) const FIRST_MARK: u32 = 0x100;
+/// So many services have marks on a node; one on several networks counts for each.
+pub(crate) const SERVICES_MAX: usize = (u32::MAX / SLOTS - FIRST_MARK) as usize;
 
 /// Some of the services, and the maps that lead to them.
 #[derive(Clone, Copy)]
@@ -198,37 +207,46 @@ fn translating(balancing: &Balancing, notation: Notation) -> Ruleset {
 }
 
 /// The chains that choose a backend for each connection to some of the services, and lead it there.
+///
+/// A service's chain only marks the connection with one of its slots, and one map has the backends of all slots. With a map for
+/// each service the kernel would, for each change, look through all maps for a name, and check all chains again
+/// (`nf_tables_newrule` in net/netfilter/nf_tables_api.c: it does so for any rule that looks something up or translates).
 fn enter(balancing: &Balancing, part: Part, notation: Notation, maps: &mut Vec<Map>) -> Vec<Chain> {
     let family = notation.family();
     let jump = |service: &Virtual| Value::Verdict(Verdict::Goto(chain_name(service)));
     let is_served = |service: &Virtual| !serving(service).is_empty();
     maps.extend(entries(balancing, part, notation, Data::Verdict, jump, is_served));
-    let mut chains = Vec::new();
+    let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], notation.data()));
     for service in balancing.services.iter().filter(|service| (part.contains)(service) && is_served(service)) {
         let by_source = service.balance == Balance::Source;
         let backends = if by_source { places(&serving(service)) } else { serving(service) };
-        let mut numbered = Map::new(format!("__{}", chain_name(service)), &[Key::Number], notation.data());
-        for (number, backend) in (0_u32..).zip(&backends) {
+        let (offset, modulus) = (service.mark * SLOTS, u32::try_from(backends.len()).unwrap_or(SLOTS).min(SLOTS));
+        for (slot, backend) in (0..modulus).zip(&backends) {
             let backend = Value::Octets(ruleset::octets(notation.of(*backend)));
-            numbered.elements.push((number.to_ne_bytes().to_vec(), backend));
+            slots.elements.push(((offset + slot).to_ne_bytes().to_vec(), backend));
         }
-        let modulus = u32::try_from(backends.len()).unwrap_or(u32::MAX);
-        let mut choose = match by_source {
-            true => vec![ruleset::load_source(family), E::Hash { words: ruleset::words(family), modulus }],
-            false => vec![E::NumberGenerator { modulus }],
+        let choose = match by_source {
+            true => vec![ruleset::load_source(family), E::Hash { words: ruleset::words(family), modulus, offset }],
+            false => vec![E::NumberGenerator { modulus, offset }],
         };
-        choose.extend([E::InMap { map: numbered.name.clone() }, E::Dnat { family, port: false }]);
-        maps.push(numbered);
         let mut rules = time_outs(service);
-        rules.push(choose);
+        rules.push(rule([choose, vec![E::SetConnectionMark { word: 0 }]]));
         chains.push(Chain::plain(chain_name(service), rules));
     }
+    maps.push(slots);
     let vmap = |map: &str| vec![E::VerdictMap { map: map.to_owned() }];
-    let mut enter = vec![rule([transports(), vec![ruleset::load_destination(family)], vmap(part.addresses)])];
+    let mut choose = vec![rule([transports(), vec![ruleset::load_destination(family)], vmap(part.addresses)])];
     if let Some(entry) = &balancing.entry {
         let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
-        enter.push(rule([ruleset::incoming_link(entry, true), port, vmap(part.ports)]));
+        choose.push(rule([ruleset::incoming_link(entry, true), port, vmap(part.ports)]));
     }
+    chains.push(Chain::plain(CHOOSE.to_owned(), choose));
+    let slot = || vec![ruleset::load_connection_mark()];
+    let lead = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
+    // A packet may meet the rules from before a change and the map from after it: where its slot is gone, it takes the first.
+    let first = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
+    let enter =
+        vec![vec![E::Verdict(Verdict::Jump(CHOOSE.to_owned()))], rule([slot(), lead()]), rule([slot(), first, lead()])];
     chains.push(Chain::base("enter", "nat", Hook::Prerouting, -100, enter));
     chains
 }

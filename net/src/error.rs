@@ -275,7 +275,7 @@ pub enum Error {
     },
     /// The kernel has no nftables, or misses an expression.
     #[error(
-        "kernel refused the firewall rules of {place} ({detail}): nf_tables, nft_chain_nat, nft_fib_ipv4 and nft_numgen are needed"
+        "kernel refused the firewall rules of {place} ({detail}): nf_tables, nft_chain_nat, nft_ct, nft_fib_ipv4 and nft_numgen are needed"
     )]
     Firewall {
         /// The namespace.

@@ -213,8 +213,7 @@ fn neighbours(record: &NodeRecord) -> Option<(Place, Vec<Ipv4Addr>)> {
 /// The other nodes' balancers on a network, by node.
 fn balancers(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv4Addr)> {
     let own = record.intent.data_path_address;
-    let on_it = record.intent.endpoints.iter().filter(|endpoint| endpoint.network == network.id);
-    let balancers = on_it.filter(|endpoint| endpoint.service.is_none() && endpoint.names.is_empty());
+    let balancers = record.intent.endpoints.of(&network.id, None).filter(|endpoint| endpoint.names.is_empty());
     balancers.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != own).collect()
 }
 

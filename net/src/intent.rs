@@ -6,13 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::mem::replace;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use skep_common::PortProtocol;
+use skep_common::keyed::{Keyed, KeyedSet};
 
+use crate::balance::SERVICES_MAX;
+use crate::endpoints::Endpoints;
 use crate::error::{Error, Result};
 use crate::ids::{MacAddress, NetworkId, SandboxId, ServiceId};
 use crate::options::{LINK_NAME_MAX, is_link_name};
@@ -236,12 +240,15 @@ pub struct OverlayEndpoint {
 /// What tells endpoints apart: their network and their address.
 pub(crate) type EndpointKey = (NetworkId, Ipv4Addr);
 
-impl OverlayEndpoint {
-    /// What tells it from others, and orders them.
-    pub(crate) fn key(&self) -> (&NetworkId, Ipv4Addr) {
-        (&self.network, self.address)
-    }
+impl Keyed for OverlayEndpoint {
+    type Key = EndpointKey;
 
+    fn key(&self) -> EndpointKey {
+        (self.network.clone(), self.address)
+    }
+}
+
+impl OverlayEndpoint {
     /// Whether it answers those that it has: of a task that is neither serving nor draining, the node is down.
     pub(crate) fn is_there(&self) -> bool {
         self.service.is_none() || self.serving || self.draining
@@ -307,10 +314,11 @@ pub struct ServiceIntent {
 /// What tells services' presences apart: their network and their id.
 pub(crate) type ServiceKey = (NetworkId, ServiceId);
 
-impl ServiceIntent {
-    /// What tells it from others, and orders them.
-    pub(crate) fn key(&self) -> (&NetworkId, &ServiceId) {
-        (&self.network, &self.id)
+impl Keyed for ServiceIntent {
+    type Key = ServiceKey;
+
+    fn key(&self) -> ServiceKey {
+        (self.network.clone(), self.id.clone())
     }
 }
 
@@ -370,12 +378,13 @@ pub struct NodeIntent {
     /// Overlays that are to be on this node.
     #[serde(default)]
     pub networks: Vec<OverlayIntent>,
-    /// Everybody on these overlays, here and elsewhere. Those that one intent shares with the one before cost next to nothing.
+    /// Everybody on these overlays, here and elsewhere. Where they are made from a copy of those before, only what has
+    /// changed is looked at.
     #[serde(default)]
-    pub endpoints: Vec<Arc<OverlayEndpoint>>,
+    pub endpoints: Endpoints,
     /// Services on these overlays; of them the same holds.
     #[serde(default)]
-    pub services: Vec<Arc<ServiceIntent>>,
+    pub services: KeyedSet<ServiceIntent>,
     /// The other nodes on encrypted overlays. `None` while the keys are not known: those in the kernel stay. **On no disk.**
     #[serde(skip)]
     pub sealed: Option<Vec<SealedPeer>>,
@@ -391,32 +400,28 @@ impl NodeIntent {
             underlay_mtu: None,
             untranslated: false,
             networks: Vec::new(),
-            endpoints: Vec::new(),
-            services: Vec::new(),
+            endpoints: Endpoints::default(),
+            services: KeyedSet::default(),
             sealed: None,
         }
     }
 
-    /// Leaves out what is nowhere on this node: endpoints and services of networks that are not
-    /// listed. Of two endpoints with one address, as there may be while a task follows another,
-    /// the serving one stays, else the later. Endpoints and services are in the order of their keys then.
-    pub(crate) fn without_strays(&self) -> Self {
-        let mut listed: BTreeMap<&NetworkId, Vec<_>> = self.networks.iter().map(|it| (&it.id, Vec::new())).collect();
-        let services = self.services.iter().filter(|service| listed.contains_key(&service.network));
-        let mut services: Vec<Arc<ServiceIntent>> = services.cloned().collect();
-        services.sort_by(|one, other| one.key().cmp(&other.key()));
-        for run in self.endpoints.chunk_by(|one, next| one.network == next.network) {
-            if let Some(on_it) = run.first().and_then(|first| listed.get_mut(&first.network)) {
-                on_it.extend(run.iter().map(|endpoint| (endpoint.address.to_bits(), endpoint.serving, endpoint)));
-            }
+    /// Leaves out what is nowhere on this node: endpoints and services of networks that are not listed. What is `known` has none.
+    pub(crate) fn without_strays(&self, known: Option<&Self>) -> Self {
+        let listed: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
+        let (known, mut kept) = (self.on_same_networks(known), self.clone());
+        for stray in self.endpoints.new_since(&known.endpoints).filter(|it| !listed.contains(&it.network)) {
+            kept.endpoints.remove(&stray.key());
         }
-        let mut endpoints = Vec::with_capacity(self.endpoints.len());
-        for mut on_it in listed.into_values() {
-            on_it.sort_by_key(|(address, serving, _)| (*address, *serving));
-            let kept = on_it.chunk_by(|one, next| one.0 == next.0).filter_map(<[_]>::last);
-            endpoints.extend(kept.map(|(_, _, endpoint)| Arc::clone(endpoint)));
+        for stray in self.services.new_since(&known.services).filter(|it| !listed.contains(&it.network)) {
+            kept.services.remove(&stray.key());
         }
-        Self { endpoints, services, ..self.frame() }
+        kept
+    }
+
+    /// Those who are known to fit on its networks: nobody, unless they are the same.
+    fn on_same_networks(&self, known: Option<&Self>) -> Self {
+        known.filter(|known| known.networks == self.networks).map_or_else(|| self.frame(), Self::clone)
     }
 
     /// The same with nobody on its networks.
@@ -424,44 +429,37 @@ impl NodeIntent {
         Self {
             node_id: self.node_id.clone(),
             networks: self.networks.clone(),
-            endpoints: Vec::new(),
-            services: Vec::new(),
+            endpoints: Endpoints::default(),
+            services: KeyedSet::default(),
             sealed: self.sealed.clone(),
             ..*self
         }
     }
 
-    /// Everybody on a network, of an intent without strays.
-    pub(crate) fn endpoints_on(&self, network: &NetworkId) -> &[Arc<OverlayEndpoint>] {
-        let (_, rest) = self.endpoints.split_at(self.endpoints.partition_point(|it| it.network < *network));
-        rest.split_at(rest.partition_point(|it| it.network == *network)).0
-    }
-
-    /// Who has an address, in an intent without strays.
+    /// Who has an address.
     pub(crate) fn endpoint(&self, network: &NetworkId, address: Ipv4Addr) -> Option<&OverlayEndpoint> {
-        let place = self.endpoints.binary_search_by(|endpoint| endpoint.key().cmp(&(network, address))).ok()?;
-        self.endpoints.get(place).map(Arc::as_ref)
+        self.endpoints.get(&(network.clone(), address)).map(Arc::as_ref)
     }
 
-    /// A service on a network, in an intent without strays.
+    /// A service on a network.
     pub(crate) fn service(&self, network: &NetworkId, id: &ServiceId) -> Option<&Arc<ServiceIntent>> {
-        self.services.get(self.services.binary_search_by(|service| service.key().cmp(&(network, id))).ok()?)
+        self.services.get(&(network.clone(), id.clone()))
     }
 
     /// The same with one network more, as it is in another intent, with all that is on it.
     pub(crate) fn with_network(&self, source: &Self, id: &NetworkId) -> Self {
         let mut more = self.clone();
         more.networks.extend(source.networks.iter().filter(|network| network.id == *id).cloned());
-        more.endpoints.extend(source.endpoints.iter().filter(|endpoint| endpoint.network == *id).cloned());
+        more.endpoints.extend(source.endpoints.on(id).cloned());
         more.services.extend(source.services.iter().filter(|service| service.network == *id).cloned());
         more
     }
 
-    /// Who may have connections and is not there any more in `after`, which has no strays, or gets nothing new.
+    /// Who may have connections and is not there any more in `after`, or gets nothing new.
     pub(crate) fn lost_endpoints<'a>(&'a self, after: &'a Self) -> impl Iterator<Item = &'a OverlayEndpoint> {
-        self.endpoints.iter().map(Arc::as_ref).filter(|endpoint| endpoint.is_there()).filter(|endpoint| {
-            let now = after.endpoint(&endpoint.network, endpoint.address);
-            now.is_none_or(|now| !now.is_there() || endpoint.serving && !now.serving)
+        after.endpoints.since(&self.endpoints).filter_map(|(then, now)| {
+            let then = then.filter(|then| then.is_there())?;
+            now.is_none_or(|now| !now.is_there() || then.serving && !now.serving).then_some(then.as_ref())
         })
     }
 
@@ -470,6 +468,11 @@ impl NodeIntent {
     /// # Errors
     /// [`Error::InvalidIntent`].
     pub fn validate(&self) -> Result<()> {
+        self.validate_since(None)
+    }
+
+    /// The same, without a look at those who are in an intent that is `known` to be valid.
+    pub(crate) fn validate_since(&self, known: Option<&Self>) -> Result<()> {
         let (mut networks, mut identifiers) = (BTreeMap::new(), BTreeSet::new());
         for network in &self.networks {
             network.validate()?;
@@ -486,58 +489,52 @@ impl NodeIntent {
         if self.networks.iter().filter(|network| network.ingress).count() > 1 {
             return invalid("node", "there are two ingress networks");
         }
-        self.validate_endpoints(&networks)?;
-        self.validate_services(&networks)
-    }
-
-    fn validate_endpoints(&self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
-        let refuse = |address: Ipv4Addr, reason| invalid(&format!("endpoint {address}"), reason);
-        let mut taken: BTreeMap<&NetworkId, Vec<u32>> = BTreeMap::new();
-        for run in self.endpoints.chunk_by(|one, next| one.network == next.network) {
-            let Some(first) = run.first() else { continue };
-            let Some(network) = networks.get(&first.network) else {
-                return refuse(first.address, "its network is not listed");
-            };
-            let subnets: Vec<Ipv4Net> = network.subnets().map(|(subnet, _)| subnet).collect();
-            let addresses = run.iter().map(|endpoint| endpoint.address);
-            if let Some(address) = addresses.clone().find(|it| !subnets.iter().any(|subnet| subnet.contains(it))) {
-                return refuse(address, "it is outside of its network's subnet");
-            }
-            taken.entry(&first.network).or_default().extend(addresses.map(Ipv4Addr::to_bits));
+        if self.services.len() > SERVICES_MAX {
+            return invalid("node", &format!("its networks have more than {SERVICES_MAX} services"));
         }
-        let twice = taken.into_values().find_map(twice);
-        twice.map_or(Ok(()), |address| refuse(address.into(), "the address is listed twice"))
+        let known = self.on_same_networks(known);
+        self.validate_endpoints(&known, &networks)?;
+        self.validate_services(&known, &networks)
     }
 
-    fn validate_services(&self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
+    fn validate_endpoints(&self, known: &Self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
+        for endpoint in self.endpoints.new_since(&known.endpoints) {
+            let refuse = |reason| invalid(&format!("endpoint {}", endpoint.address), reason);
+            let Some(network) = networks.get(&endpoint.network) else { return refuse("its network is not listed") };
+            if network.subnet_of(endpoint.address).is_none() {
+                return refuse("it is outside of its network's subnet");
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_services(&self, known: &Self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
         let refuse = |service: &ServiceIntent, reason: &str| invalid(&format!("service {}", service.name), reason);
-        let repeated = twice(self.services.iter().map(|service| service.key()).collect());
-        let mut published = BTreeSet::new();
-        for service in &self.services {
+        let mut new_ports = BTreeMap::new();
+        for service in self.services.new_since(&known.services) {
             let Some(network) = networks.get(&service.network) else {
                 return refuse(service, "its network is not listed");
             };
-            if repeated == Some(service.key()) {
-                return refuse(service, "it is listed twice on one network");
-            }
             if !service.ports.is_empty() && !network.ingress {
                 return refuse(service, "ports are published on a network that is not the ingress network");
             }
             if service.vip.is_some_and(|vip| network.subnet_of(vip).is_none()) {
                 return refuse(service, "its virtual address is outside of its network's subnet");
             }
-            if let Some(port) = service.ports.iter().find(|port| !published.insert((port.protocol, port.published))) {
-                return refuse(service, &format!("port {}/{} is published twice", port.published, port.protocol));
+            new_ports.extend(service.ports.iter().map(|port| ((port.protocol, port.published), false)));
+        }
+        if new_ports.is_empty() {
+            return Ok(());
+        }
+        for service in &self.services {
+            for port in &service.ports {
+                if new_ports.get_mut(&(port.protocol, port.published)).is_some_and(|seen| replace(seen, true)) {
+                    return refuse(service, &format!("port {}/{} is published twice", port.published, port.protocol));
+                }
             }
         }
         Ok(())
     }
-}
-
-/// One that is there more than once. They mostly come in order, which makes this one pass.
-fn twice<T: Ord + Copy>(mut all: Vec<T>) -> Option<T> {
-    all.sort_unstable();
-    all.iter().zip(all.iter().skip(1)).find(|(one, next)| one == next).map(|(one, _)| *one)
 }
 
 impl OverlayIntent {
@@ -550,6 +547,14 @@ impl OverlayIntent {
     /// The subnet in which an address is, with its gateway.
     pub(crate) fn subnet_of(&self, address: Ipv4Addr) -> Option<(Ipv4Net, Ipv4Addr)> {
         self.subnets().find(|(subnet, _)| subnet.contains(&address))
+    }
+
+    /// An address on it as intents name it: of one of IPv6, that of IPv4 which it goes with.
+    pub(crate) fn ipv4_of(&self, address: IpAddr) -> Option<Ipv4Addr> {
+        match address {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(address) => crate::ipv6::ipv4_beside(self.ipv6_subnet?, address),
+        }
     }
 
     fn validate(&self) -> Result<()> {

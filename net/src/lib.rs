@@ -21,6 +21,7 @@ mod closing;
 mod descriptors;
 mod diff;
 mod doors;
+mod endpoints;
 mod error;
 mod examine;
 mod files;
@@ -70,6 +71,7 @@ mod xfrm;
 
 pub use descriptors::have_descriptors;
 pub use doors::Doors;
+pub use endpoints::Endpoints;
 pub use error::{Error, Result};
 pub use files::NetPaths;
 pub use forward::lead as lead_to_ports;

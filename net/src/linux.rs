@@ -184,7 +184,7 @@ impl Linux {
     }
 
     /// Does something to a link that has to be there.
-    fn on_link(
+    pub(crate) fn on_link(
         &mut self,
         place: &Place,
         name: &str,

@@ -1,6 +1,18 @@
-//! Room for the neighbours of many containers. Used by `node`.
+//! What the kernel knows of neighbours: room for those of many containers, and news of an address that has another holder.
 
-use crate::sysctl;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::error::Result;
+use crate::linux::Linux;
+use crate::model::Place;
+use crate::netlink::route::{self, LinkChange};
+use crate::results::Endpoint;
+use crate::state::{SandboxRecord, State};
+use crate::{names, plan, sysctl};
+
+/// So long a bridge is given to take up a new port. That is the work of a thread of the kernel's, which has it done at once.
+const CARRIER: Duration = Duration::from_millis(100);
 
 /// How many neighbours all namespaces of a machine may have together (arp(7)), for each family: a container has one for each that
 /// it talks to.
@@ -14,6 +26,33 @@ pub(crate) fn make_room() {
             tracing::warn!(%error, path, "the table of neighbours stays small");
         }
     }
+}
+
+/// Has the legs on bridges that a container did not have `before` tell their addresses again: when they came up and did so, their
+/// ports let nothing through yet.
+pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&SandboxRecord>, linux: &mut Linux) {
+    let is_new = |leg: &Endpoint| before.is_none_or(|before| !before.sandbox.endpoints.contains(leg));
+    let legs = record.sandbox.endpoints.iter();
+    for leg in legs.filter(|leg| leg.is_bridged() && plan::is_announced(state, leg) && is_new(leg)) {
+        if let Err(failure) = announce_leg(record, leg, linux) {
+            tracing::debug!(%failure, "neighbours learn of an address by themselves");
+        }
+    }
+}
+
+/// A link does so whenever it is given a MAC address, also its own (`arp_notify`, `ndisc_notify` in the kernel's ip-sysctl).
+fn announce_leg(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
+    let (id, operation) = (&record.intent.id, || format!("announce {}", leg.interface));
+    linux.on_link(&Place::Host, &names::veth(id.as_str(), leg.network.as_str()), operation, |socket, port| {
+        let end = Instant::now() + CARRIER;
+        while route::link_at(socket, port)?.is_some_and(|port| !port.running) && Instant::now() < end {
+            thread::sleep(Duration::from_micros(100));
+        }
+        Ok(())
+    })?;
+    let inside = Place::Named(names::sandbox_namespace(id));
+    let same = LinkChange { mac: Some(leg.mac.0), ..LinkChange::default() };
+    linux.on_link(&inside, &leg.interface, operation, |socket, link| route::set_link(socket, link, same))
 }
 
 /// Which settings there are that allow less, and what they should be.

@@ -8,14 +8,17 @@
 //! concerns nobody else: an empty namespace comes before, and afterwards firewalld is asked, which may take its time, and the
 //! kernel ends namespaces with their links.
 
+mod redirects;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use redirects::forget_translated;
+pub(crate) use redirects::forget_untranslated;
 use skep_common::PortProtocol;
 use skep_common::files::{Cache, FileError, load, remove_replaced};
 
@@ -24,12 +27,11 @@ use crate::dns::records;
 use crate::error::{Error, Result};
 use crate::files::{self, NetPaths};
 use crate::ids::{NetworkId, SandboxId};
-use crate::intent::{DnsPorts, NetworkRef, PublishedPort, SandboxIntent};
+use crate::intent::{NetworkRef, SandboxIntent};
 use crate::ipam::Pool;
 use crate::linux::Linux;
 use crate::model::{Family, LinkKind, Place, Plan, Reach, Scope, Space};
 use crate::netlink::Protocol;
-use crate::netlink::route;
 use crate::netns::outside_of_event_loops;
 use crate::nft::foreign;
 use crate::node::{Applied, Cutter, Vigil};
@@ -38,7 +40,7 @@ use crate::results::{Backend, Sandbox};
 use crate::state::{self, SandboxRecord, State};
 use crate::store::{NetworkDefinition, NetworkStore};
 use crate::uplink::{self, Uplink};
-use crate::{apply, firewalld, names, netns, observe, plan, ports, resolve};
+use crate::{apply, firewalld, names, neighbours, netns, observe, plan, ports, resolve};
 
 /// How often a connection that its program has closed asks for its peer's last word (see the kernel's ip-sysctl). It holds its
 /// namespace and thereby the links meanwhile, by default for a hundred seconds, and a bridge has 1,023 ports. A program that ends
@@ -320,48 +322,6 @@ impl Net {
         self.write_local_names(&state, std::iter::once(&*own))
     }
 
-    /// Leads the container's 127.0.0.11:53 to these ports on 127.0.0.11 in its own namespace.
-    ///
-    /// # Errors
-    /// [`Error::SandboxNotFound`], or the kernel refuses.
-    pub fn redirect_dns(&self, id: &SandboxId, ports: DnsPorts) -> Result<()> {
-        self.change_rules(id, |record| {
-            record.intent.dns = Some(ports);
-            Arc::make_mut(&mut record.sandbox).dns = Some(ports);
-        })
-    }
-
-    /// Leads other published ports of the routing mesh to a container by its leg on `network`.
-    ///
-    /// # Errors
-    /// [`Error::SandboxNotFound`], or the kernel refuses.
-    pub fn publish(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
-        self.change_rules(id, |record| {
-            for leg in record.intent.endpoints.iter_mut().filter(|leg| leg.network.id() == network) {
-                leg.published = ports.to_vec();
-            }
-        })
-    }
-
-    /// Changes what only the rules in a container's namespace go by.
-    fn change_rules(&self, id: &SandboxId, change: impl FnOnce(&mut SandboxRecord)) -> Result<()> {
-        let _lock = self.paths.hold()?;
-        let path = self.paths.sandbox(id);
-        let Some(mut record) = load::<SandboxRecord>(&path)? else {
-            return Err(Error::SandboxNotFound { id: id.to_string() });
-        };
-        change(&mut record);
-        files::store_volatile(&path, &record)?;
-        // Other containers have no part in them.
-        let state = State { node: self.node()?, ..State::default() };
-        let place = Place::Named(names::sandbox_namespace(id));
-        let ipv4 = plan::sandbox_firewall(&state, &record).and_then(|firewall| firewall.ruleset).unwrap_or_default();
-        let ipv6 = plan::sandbox_firewall_ipv6(&state, &record).and_then(|firewall| firewall.ruleset);
-        let set = |ruleset| Op::SetFirewall { place: place.clone(), ruleset, before: None };
-        let ops: Vec<Op> = std::iter::once(ipv4).chain(ipv6).map(set).collect();
-        apply::up(&mut Linux::new(&self.paths), &ops)
-    }
-
     /// The connected sandbox of a container.
     ///
     /// # Errors
@@ -517,6 +477,7 @@ impl Net {
         }
         desired.places.retain(|place, _| !is_overlay(place) || observed.places.contains_key(place));
         apply::up(linux, &diff::diff(&observed, &desired))?;
+        neighbours::announce(state, record, previous, linux);
         if state.alone || matches!(shared, Shared::Amended) {
             return Ok(());
         }
@@ -633,39 +594,6 @@ impl Net {
 /// Whether a container's share was added to the shared rules, or taken out. If not, they are not as they should be.
 fn amend(linux: &mut Linux, ops: &[Op]) -> bool {
     apply::up(linux, ops).inspect_err(|failure| tracing::debug!(%failure, "the shared rules are made whole")).is_ok()
-}
-
-/// Who sends to a port over UDP without a pause goes on to be unanswered, unless what he sends is seen
-/// as new after the port was published.
-pub(crate) fn forget_untranslated(ports: &[u16], linux: &mut Linux) {
-    if ports.is_empty() {
-        return;
-    }
-    // What leaves this machine for a server with the same port, DNS say, is not meant.
-    let mut own = BTreeSet::new();
-    for family in Family::ALL {
-        let found = linux.route(&Place::Host).ok().and_then(|socket| route::addresses(socket, family).ok());
-        own.extend(found.into_iter().flatten().map(|(_, address)| address.addr()));
-    }
-    linux.forget(&Place::Host, |connection| {
-        connection.protocol == PortProtocol::Udp.number()
-            && connection.destination == connection.answered_by
-            && ports.contains(&connection.destination_port)
-            && own.contains(&connection.destination)
-    });
-}
-
-/// The next container to have the address would get what was meant for this one.
-fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
-    if record.sandbox.ports.is_empty() && record.intent.endpoints.iter().all(|leg| leg.published.is_empty()) {
-        return;
-    }
-    let ipv4 = ports::published_address(&record.sandbox);
-    let ipv6 = ports::published_ipv6_address(&record.sandbox.endpoints);
-    let own = [ipv4.map(IpAddr::from), ipv6.map(IpAddr::from)];
-    linux.forget_of(&Place::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
-        own.contains(&Some(connection.answered_by))
-    });
 }
 
 /// Namespaces that others share are only looked into, and stay.

@@ -12,6 +12,7 @@ mod connections;
 mod excerpt;
 mod names;
 mod record;
+mod senders;
 mod vigil;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,7 @@ pub(crate) use vigil::Vigil;
 use crate::diff::{self, Op};
 use crate::error::{Error, Result};
 use crate::ids::{NetworkId, SandboxId};
-use crate::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
+use crate::intent::{NodeIntent, OverlayIntent};
 use crate::linux::Linux;
 use crate::model::{Layer, Place, Plan, Reach, Scope, Space};
 use crate::names::{BALANCER_PREFIX, INGRESS_SANDBOX, OVERLAY_PREFIX, sandbox_namespace, veth};
@@ -120,9 +121,10 @@ impl Net {
     }
 
     fn apply_node_now(&self, intent: &NodeIntent) -> Result<NodeReport> {
-        let wanted = intent.without_strays();
+        let known = self.wanted_last()?;
+        let wanted = intent.without_strays(known.as_ref());
         let (mut operations, mut messages) = (0, 0);
-        let mut next = self.first_part(&wanted)?;
+        let mut next = turns::first_part(&wanted, known.as_ref());
         while let Some(part) = next {
             let made = self.apply_part(part.clone())?;
             (operations, messages) = (operations + made.operations, messages + made.messages);
@@ -133,12 +135,12 @@ impl Net {
         Ok(NodeReport { operations: operations + report.operations, messages: messages + report.messages, ..report })
     }
 
-    /// What comes first, where there is much that this node has not yet.
-    fn first_part(&self, wanted: &NodeIntent) -> Result<Option<NodeIntent>> {
+    /// What was asked for the last time, without strays.
+    fn wanted_last(&self) -> Result<Option<NodeIntent>> {
         if let Some(applied) = self.applied().as_ref() {
-            return Ok(turns::first_part(wanted, Some(applied.wanted())));
+            return Ok(Some(applied.wanted().clone()));
         }
-        Ok(turns::first_part(wanted, self.node()?.as_ref().map(|record| &record.intent)))
+        Ok(self.node()?.map(|record| record.intent.clone()))
     }
 
     /// Does so in one turn, with an intent that has no strays.
@@ -182,7 +184,7 @@ impl Net {
         let known = before.map(|record| &record.intent);
         let (sealable, unsealable) = without_unsealable(&wanted, known, &mut linux);
         let possible = sealable.as_ref().unwrap_or(&wanted);
-        let (sound, mut failures) = match possible.validate() {
+        let (sound, mut failures) = match possible.validate_since(known) {
             Ok(()) => (sealable, Vec::new()),
             Err(_) => {
                 let (sound, failures) = parts::without_contradictions(possible, known);
@@ -219,7 +221,7 @@ impl Net {
         let excerpt = excerpt.and_then(|excerpt| Some((excerpt.operations()?, excerpt)));
         let excerpt = match excerpt {
             Some((ops, excerpt)) => {
-                amend(&mut applied.known, ops, excerpt.lost_endpoints(), turn)?;
+                amend(&mut applied.known, ops, &excerpt, turn)?;
                 Some(excerpt)
             }
             None => {
@@ -300,7 +302,7 @@ impl Net {
         report.failures.extend(failed.into_iter().map(|(part, error)| failure(part, error)));
         report.operations = ops.len();
         // At once: others than the agent repair, too, and would cut connections to backends that it has added meanwhile.
-        Stale::new(state, None, |place| is_first || has_new_rules(&ops, place)).forget(linux);
+        Stale::new(state, None, |place| is_first || has_new_rules(&ops, place)).with_all_senders().forget(linux);
         self.let_through(state, linux);
         Ok(Known::new(plan, unsettled))
     }
@@ -328,7 +330,10 @@ impl Net {
         let mut failed = apply::up_in_parts(linux, &ops, |op| parts.of(op));
         // Where rules come late, what was lost is not known any more.
         let loses = |place: &Place| loses || *place == Place::Host || unsettled.contains(place);
-        *stale = Some(Stale::new(state, None, |place| has_new_rules(&ops, place) && loses(place)));
+        let mut misleading = senders::misleading(&applied.record.intent, &record.intent);
+        misleading.extend(unsettled.iter().filter(|place| has_new_rules(&ops, place)).cloned());
+        *stale =
+            Some(Stale::new(state, None, |place| has_new_rules(&ops, place) && loses(place)).with_senders(misleading));
         let failing: Vec<BTreeSet<Place>> = failed.keys().map(|part| parts.places(part, &ops)).collect();
         if failing.iter().any(|places| places.is_disjoint(&unsettled))
             && let Some((_, error)) = failed.pop_first()
@@ -415,11 +420,13 @@ impl Net {
     }
 }
 
-/// Carries out the operations of an excerpt; `lost` are the backends that go.
-fn amend(known: &mut Known, mut ops: Vec<Op>, lost: Vec<OverlayEndpoint>, turn: &mut Turn) -> Result<()> {
+/// Carries out the operations of an excerpt.
+fn amend(known: &mut Known, mut ops: Vec<Op>, excerpt: &Excerpt, turn: &mut Turn) -> Result<()> {
     known.amend(&mut ops);
     apply::up(&mut turn.linux, &ops)?;
-    turn.stale = Some(Stale::new(&turn.state, Some(lost), |place| *place != Place::Host || has_new_rules(&ops, place)));
+    let is_changed = |place: &Place| *place != Place::Host || has_new_rules(&ops, place);
+    turn.stale =
+        Some(Stale::new(&turn.state, Some(excerpt.lost_endpoints()), is_changed).with_senders(excerpt.misleading()));
     turn.report.operations = ops.len();
     Ok(())
 }
@@ -442,7 +449,7 @@ fn without_unsealable(
         NodeFailure { network: Some(network.id), error: Error::EncryptionUnsupported { name: network.name, source } }
     });
     let failures = failures.collect();
-    (Some(wanted.without_strays()), failures)
+    (Some(wanted.without_strays(None)), failures)
 }
 
 /// A container may have led its traffic elsewhere, through a tunnel say: only what is made anew gets its default route back.

@@ -103,7 +103,7 @@ pub(crate) fn without_contradictions(
             }
         }
     }
-    (sound.without_strays(), failures)
+    (sound, failures)
 }
 
 #[cfg(test)]

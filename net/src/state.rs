@@ -3,13 +3,16 @@
 //! Read by every call of [`crate::Net`] under its lock, but for those that concern one container alone or take out its share
 //! only; plan reads nothing else. Each record has one writer: the call that holds the lock.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use ipnet::Ipv6Net;
 use serde::{Deserialize, Serialize};
+use skep_common::keyed::KeyedSet;
 
+use crate::balance::FIRST_MARK;
 use crate::error::{Error, Result};
 use crate::files::NetPaths;
 use crate::ids::{NetworkId, SandboxId};
@@ -41,13 +44,16 @@ pub(crate) struct SandboxRecord {
     pub(crate) first: bool,
 }
 
+/// Firewall marks, by [`mark_key`].
+pub(crate) type Marks = OrdMap<String, u32>;
+
 /// The node's intent and what was chosen for it here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeRecord {
     pub(crate) version: u32,
     pub(crate) intent: NodeIntent,
     /// Firewall marks by service and network, from 0x100 up; one keeps its mark as long as it lives.
-    pub(crate) marks: Arc<BTreeMap<String, u32>>,
+    pub(crate) marks: Marks,
     /// Local address of VXLAN packets; unspecified when the data-path address is not this host's.
     pub(crate) tunnel_address: Ipv4Addr,
     /// MTU of the link that holds the data-path address, in octets.
@@ -75,7 +81,7 @@ impl NodeRecord {
     pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
         let frame = |of: &Self| Self {
             intent: of.intent.frame(),
-            marks: Arc::default(),
+            marks: Marks::new(),
             mesh_entries: of.mesh_entries.clone(),
             ..*of
         };
@@ -111,22 +117,27 @@ fn overhead(network: &OverlayIntent) -> u32 {
 const VXLAN_OVERHEAD: u32 = 50;
 /// Header (8), vector (8), padding and its length (up to 6) and tag (16) of ESP with AES-GCM (RFC 4106), in octets.
 const ESP_OVERHEAD: u32 = 38;
-const FIRST_MARK: u32 = 0x100;
 
 /// What a service's mark is kept under.
 pub(crate) fn mark_key(service: &ServiceIntent) -> String {
     format!("{}/{}", service.id, service.network)
 }
 
-/// Marks for an intent's services: known ones keep theirs, new ones get the lowest free.
-pub(crate) fn assign_marks(old: &BTreeMap<String, u32>, services: &[Arc<ServiceIntent>]) -> BTreeMap<String, u32> {
-    let mut new: HashMap<(&str, &str), &ServiceIntent> =
-        services.iter().map(|service| ((service.id.as_str(), service.network.as_str()), &**service)).collect();
-    let kept = old.iter().filter(|(key, _)| key.split_once('/').is_some_and(|key| new.remove(&key).is_some()));
-    let mut marks: BTreeMap<String, u32> = kept.map(|(key, mark)| (key.clone(), *mark)).collect();
-    let used: BTreeSet<u32> = marks.values().copied().collect();
-    let new: BTreeSet<String> = new.into_values().map(mark_key).collect();
-    marks.extend(new.into_iter().zip((FIRST_MARK..).filter(|mark| !used.contains(mark))));
+/// Marks for an intent's services: those that were there `before` keep theirs, new ones get the lowest free.
+pub(crate) fn assign_marks(before: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
+    let (mut marks, known) = before.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
+    let mut new = BTreeSet::new();
+    for difference in services.since(&known) {
+        match difference {
+            (Some(gone), None) => _ = marks.remove(&mark_key(gone)),
+            (None, Some(come)) => _ = new.insert(mark_key(come)),
+            _ => {}
+        }
+    }
+    if !new.is_empty() {
+        let used: BTreeSet<u32> = marks.values().copied().collect();
+        marks.extend(new.into_iter().zip((FIRST_MARK..).filter(|mark| !used.contains(mark))));
+    }
     marks
 }
 

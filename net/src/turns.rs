@@ -5,7 +5,6 @@
 //! whoever ends between two parts leaves nothing half made.
 
 use std::collections::HashSet;
-use std::net::Ipv4Addr;
 
 use crate::ids::{NetworkId, ServiceId};
 use crate::intent::NodeIntent;
@@ -18,18 +17,19 @@ const NETWORK: usize = 25;
 /// A network, or a service on it.
 type Piece<'a> = (&'a NetworkId, Option<&'a ServiceId>);
 
-fn pieces(intent: &NodeIntent) -> impl Iterator<Item = Piece<'_>> {
-    let networks = intent.networks.iter().map(|network| (&network.id, None));
-    networks.chain(intent.services.iter().map(|service| (&service.network, Some(&service.id))))
+/// The pieces that `known` has not.
+fn pieces<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<Item = Piece<'a>> {
+    let had: HashSet<&NetworkId> = known.networks.iter().map(|network| &network.id).collect();
+    let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !had.contains(id));
+    let services = intent.services.since(&known.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
+    networks.map(|id| (id, None)).chain(services.map(|service| (&service.network, Some(&service.id))))
 }
 
 /// What of `wanted` comes first, where much of it is new to who has `known`. `None`: all of it can be made at once.
 pub(crate) fn first_part(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Option<NodeIntent> {
-    if known.is_some_and(|known| known.networks == wanted.networks && known.services == wanted.services) {
-        return None;
-    }
-    let had: HashSet<Piece<'_>> = known.into_iter().flat_map(pieces).collect();
-    let mut new: Vec<Piece<'_>> = pieces(wanted).filter(|piece| !had.contains(piece)).collect();
+    let nothing = NodeIntent { networks: Vec::new(), ..wanted.frame() };
+    let known = known.unwrap_or(&nothing);
+    let mut new: Vec<Piece<'_>> = pieces(wanted, known).collect();
     // Each network comes before its services.
     new.sort_unstable();
     let mut cost = 0;
@@ -41,15 +41,13 @@ pub(crate) fn first_part(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Opt
     if late.is_empty() {
         return None;
     }
-    let stays: HashSet<(&NetworkId, Ipv4Addr)> =
-        known.into_iter().flat_map(|known| &known.endpoints).map(|it| (&it.network, it.address)).collect();
     let is_late = |network: &NetworkId, service: Option<&ServiceId>| late.contains(&(network, service));
     let mut part = wanted.clone();
     part.networks.retain(|network| !is_late(&network.id, None));
     part.services.retain(|service| !is_late(&service.network, Some(&service.id)));
     part.endpoints.retain(|endpoint| {
         let (network, service) = (&endpoint.network, endpoint.service.as_ref());
-        stays.contains(&(network, endpoint.address)) || !is_late(network, None) && !is_late(network, service)
+        known.endpoint(network, endpoint.address).is_some() || !is_late(network, None) && !is_late(network, service)
     });
     Some(part)
 }
@@ -57,8 +55,6 @@ pub(crate) fn first_part(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Opt
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::intent::{Balance, OverlayEndpoint, OverlayIntent, ServiceIntent};
 
@@ -84,7 +80,7 @@ mod tests {
             });
             for last in 0..services {
                 let service = ServiceId::new(format!("s{last}")).unwrap();
-                intent.endpoints.push(Arc::new(OverlayEndpoint {
+                intent.endpoints.insert(OverlayEndpoint {
                     network: id.clone(),
                     address: [10, 1, number, 2 + last].into(),
                     node_address: [192, 0, 2, 2].into(),
@@ -92,8 +88,8 @@ mod tests {
                     serving: true,
                     draining: false,
                     names: Vec::new(),
-                }));
-                intent.services.push(Arc::new(ServiceIntent {
+                });
+                intent.services.insert(ServiceIntent {
                     name: service.to_string(),
                     id: service,
                     aliases: Vec::new(),
@@ -102,10 +98,10 @@ mod tests {
                     balance: Balance::default(),
                     idle_seconds: None,
                     ports: Vec::new(),
-                }));
+                });
             }
         }
-        intent.without_strays()
+        intent
     }
 
     #[test]
@@ -119,7 +115,7 @@ mod tests {
         for (number, (then, now)) in steps.iter().zip(&steps[1..]).enumerate() {
             now.validate().unwrap();
             assert!(then.lost_endpoints(now).next().is_none(), "step {number}");
-            let new = pieces(now).count() - pieces(then).count();
+            let new = pieces(now, then).count();
             assert!((1..=PART).contains(&new), "{new} in step {number}");
             assert_eq!(now.endpoints.len(), now.services.len(), "tasks come with their services");
         }

@@ -7,7 +7,6 @@ mod common;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::Duration;
 
 use common::{Machine, Outside, Server, ask_patiently, container, id, on_a_host, run, until_links_are_gone};
@@ -80,7 +79,7 @@ fn node() -> NodeIntent {
         lb_address: Some([10, 0, 0, 2].into()),
     });
     let protocol = PortProtocol::Tcp;
-    intent.services.push(Arc::new(ServiceIntent {
+    intent.services.insert(ServiceIntent {
         id: ServiceId::new("web").unwrap(),
         name: "web".to_owned(),
         aliases: Vec::new(),
@@ -89,7 +88,7 @@ fn node() -> NodeIntent {
         balance: Balance::default(),
         idle_seconds: None,
         ports: vec![PublishedPort { host_ip: None, published: 8080, target: 80, protocol, masquerade: false }],
-    }));
+    });
     intent
 }
 

@@ -160,3 +160,34 @@ fn options_that_keep_something_out_are_kept_or_refused() {
         }
     });
 }
+
+#[test]
+fn the_host_is_told_when_an_address_has_another_holder() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        create(&machine, &[], NetworkSpec { ipv6: Some(Ipv6Pool::default()), ..NetworkSpec::default() }).unwrap();
+        // It keeps the bridge, and so what the host has learnt there.
+        machine.net.connect(&container(&machine, 9, "app")).unwrap();
+        let bridge = machine.net.networks().get("app").unwrap().bridge.unwrap();
+        for family in ["ipv4", "ipv6"] {
+            // It would ask again by itself after half a minute.
+            let path = format!("/proc/sys/net/{family}/neigh/{bridge}/base_reachable_time_ms");
+            std::fs::write(path, "3600000").unwrap();
+            std::fs::write(format!("/proc/sys/net/{family}/neigh/{bridge}/delay_first_probe_time"), "3600").unwrap();
+        }
+        let mut held = None;
+        for (number, mac) in [(1, Some("02:00:00:00:00:11")), (2, Some("02:00:00:00:00:12")), (3, None)] {
+            let mut wanted = container(&machine, number, "app");
+            wanted.endpoints[0].mac = mac.map(|mac| mac.parse().unwrap());
+            (wanted.endpoints[0].address, wanted.endpoints[0].ipv6_address) = held.unzip();
+            let sandbox = machine.net.connect(&wanted).unwrap();
+            let leg = &sandbox.endpoints[0];
+            let (ipv4, ipv6) = *held.insert((leg.address.addr(), leg.ipv6.as_ref().unwrap().address.addr()));
+            let _server = Server::start_ipv6(&sandbox.namespace, 80, "web");
+            for address in [IpAddr::from(ipv4), ipv6.into()] {
+                ask_patiently(None, address, 80);
+            }
+            machine.net.disconnect(&sandbox.id).unwrap();
+        }
+    });
+}

@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
+use skep_common::keyed::KeyedSet;
+
 use crate::model::{
-    AssignedBlob, Assignment, AssignmentKey, Assignments, Batch, BlobId, Change, NetworkTables, Task, TaskId,
+    AssignedBlob, Assignment, AssignmentKey, Assignments, Batch, BlobId, Change, NetworkEndpoint, NetworkService,
+    NetworkTables, Task, TaskId,
 };
 
 /// An increment that does not fit on what is there; the session has to start anew.
@@ -19,7 +22,10 @@ pub(crate) struct OutOfSequence {
 /// All that is assigned to this node.
 #[derive(Debug, Default)]
 pub(crate) struct Assigned {
+    /// But for the next two, which may be many.
     set: Assignments,
+    endpoints: KeyedSet<NetworkEndpoint>,
+    services: KeyedSet<NetworkService>,
     sequence: String,
     /// A complete set was received, in this life of the agent.
     pub complete: bool,
@@ -29,11 +35,9 @@ impl Assigned {
     /// The set as remembered on disk.
     pub(crate) fn remembered(tasks: Vec<Task>, tables: NetworkTables) -> Self {
         let tasks = tasks.into_iter().map(|task| Assignment::Task(Arc::new(task)));
-        let all = tasks
-            .chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))))
-            .chain(tables.endpoints.into_iter().map(Assignment::Endpoint))
-            .chain(tables.services.into_iter().map(Assignment::Service));
-        Self { set: all.map(|assignment| (assignment.key(), assignment)).collect(), ..Self::default() }
+        let all = tasks.chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))));
+        let set = all.map(|assignment| (assignment.key(), assignment)).collect();
+        Self { set, endpoints: tables.endpoints, services: tables.services, ..Self::default() }
     }
 
     /// Applies what the leader sent.
@@ -42,15 +46,20 @@ impl Assigned {
     /// If it is an increment on another set than the one that is here.
     pub(crate) fn apply(&mut self, batch: Batch) -> Result<(), OutOfSequence> {
         if batch.complete {
-            self.set.clear();
-            self.complete = true;
+            *self = Self { complete: true, ..Self::default() };
         } else if batch.applies_to != self.sequence {
             return Err(OutOfSequence { expected: batch.applies_to, present: self.sequence.clone() });
         }
         self.sequence = batch.results_in;
         for change in batch.changes {
             match change {
+                Change::Put(Assignment::Endpoint(endpoint)) => _ = self.endpoints.insert(endpoint),
+                Change::Put(Assignment::Service(service)) => _ = self.services.insert(service),
                 Change::Put(assignment) => _ = self.set.insert(assignment.key(), assignment),
+                Change::Remove(AssignmentKey::Endpoint(network, address)) => {
+                    self.endpoints.remove(&(network, address.into()));
+                }
+                Change::Remove(AssignmentKey::Service(network, id)) => _ = self.services.remove(&(network, id)),
                 Change::Remove(key) => _ = self.set.remove(&key),
             }
         }
@@ -74,15 +83,12 @@ impl Assigned {
     }
 
     /// Everything about networks, added to what holds for all of them.
-    pub(crate) fn tables(&self, mut tables: NetworkTables) -> NetworkTables {
-        for assignment in self.set.values() {
-            match assignment {
-                Assignment::Network(network) => tables.networks.push(network.as_ref().clone()),
-                Assignment::Endpoint(endpoint) => tables.endpoints.push(Arc::clone(endpoint)),
-                Assignment::Service(service) => tables.services.push(Arc::clone(service)),
-                Assignment::Task(_) | Assignment::Blob(_) => {}
-            }
-        }
-        tables
+    pub(crate) fn tables(&self, tables: NetworkTables) -> NetworkTables {
+        let networks = self.set.values().map_while(|assignment| match assignment {
+            Assignment::Network(network) => Some(network.as_ref().clone()),
+            _ => None,
+        });
+        let (endpoints, services) = (self.endpoints.clone(), self.services.clone());
+        NetworkTables { networks: networks.collect(), endpoints, services, ..tables }
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_common::keyed::{Keyed, KeyedSet};
+
 use super::{AssignedBlob, Balance, BlobId, NetworkId, NodeId, PortConfig, ServiceId, Task, TaskId};
 
 /// A network that a node has to carry.
@@ -59,6 +61,14 @@ pub struct NetworkEndpoint {
     pub names: Vec<String>,
 }
 
+impl Keyed for NetworkEndpoint {
+    type Key = (NetworkId, Arc<str>);
+
+    fn key(&self) -> Self::Key {
+        (self.network_id.clone(), self.address.as_str().into())
+    }
+}
+
 /// How a service stands on a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkService {
@@ -80,6 +90,14 @@ pub struct NetworkService {
     pub idle_timeout_ns: i64,
 }
 
+impl Keyed for NetworkService {
+    type Key = (NetworkId, ServiceId);
+
+    fn key(&self) -> Self::Key {
+        (self.network_id.clone(), self.service_id.clone())
+    }
+}
+
 /// All that a node has to carry of the swarm's networks.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NetworkTables {
@@ -93,10 +111,10 @@ pub struct NetworkTables {
     pub untranslated: bool,
     /// Networks that have a task, a container or (ingress) a published port here.
     pub networks: Vec<AssignedNetwork>,
-    /// Everybody's addresses on those networks. One that has not changed is shared with the tables before.
-    pub endpoints: Vec<Arc<NetworkEndpoint>>,
+    /// Everybody's addresses on those networks. What has not changed is shared with the tables before.
+    pub endpoints: KeyedSet<NetworkEndpoint>,
     /// The services on those networks, shared likewise.
-    pub services: Vec<Arc<NetworkService>>,
+    pub services: KeyedSet<NetworkService>,
 }
 
 /// One entry. Shared: the leader sends most of them to many nodes, and remembers for each what it sent.
@@ -114,7 +132,7 @@ pub(crate) enum Assignment {
     Blob(Arc<AssignedBlob>),
 }
 
-/// Identifies an assignment within a node's set. What runs comes after what networks are like, which may be much.
+/// Identifies an assignment within a node's set. What networks are like comes first, then what runs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AssignmentKey {
     /// By id.

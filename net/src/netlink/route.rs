@@ -132,6 +132,8 @@ pub(crate) struct KernelLink {
     /// Index of a veth's peer, in the peer's namespace, or of the link that it is on.
     pub(crate) peer: Option<u32>,
     pub(crate) up: bool,
+    /// The kernel has taken note of its carrier, as has its bridge.
+    pub(crate) running: bool,
     pub(crate) isolated: bool,
     pub(crate) hairpin: bool,
     /// It is a port that its bridge does not use, or keeps frames from, though it is up and has a carrier.
@@ -221,6 +223,7 @@ fn parse_link(message: LinkMessage) -> Option<KernelLink> {
         master: None,
         peer: None,
         up: message.header.flags.contains(LinkFlags::Up),
+        running: message.header.flags.contains(LinkFlags::Running),
         isolated: false,
         hairpin: false,
         shut: false,
@@ -241,7 +244,7 @@ fn parse_link(message: LinkMessage) -> Option<KernelLink> {
             _ => {}
         }
     }
-    link.shut &= message.header.flags.contains(LinkFlags::Running);
+    link.shut &= link.running;
     (!link.name.is_empty()).then_some(link)
 }
 

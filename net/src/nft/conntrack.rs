@@ -33,11 +33,13 @@ const BY_SOURCE: u32 = 1;
 const SEEN_REPLY: u32 = 2;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_TUPLE_ZONE: u16 = 3;
 const CTA_IP_V4_SRC: u16 = 1;
 const CTA_IP_V4_DST: u16 = 2;
 const CTA_IP_V6_SRC: u16 = 3;
 const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
 const AF_UNSPEC: u8 = 0;
 const AF_INET: u8 = 2;
@@ -52,6 +54,7 @@ pub(crate) struct Connection {
     pub(crate) destination_port: u16,
     /// Who answers it, after translation.
     pub(crate) answered_by: IpAddr,
+    pub(crate) answered_at_port: u16,
     /// Whether he has.
     pub(crate) is_answered: bool,
 }
@@ -59,7 +62,16 @@ pub(crate) struct Connection {
 impl Connection {
     /// Whether somebody sends over UDP who waits for no first answer: that would find no way back to him.
     pub(crate) fn is_movable(&self) -> bool {
-        self.protocol == PortProtocol::Udp.number() && self.is_answered
+        self.is_udp() && self.is_answered
+    }
+
+    pub(crate) fn is_udp(&self) -> bool {
+        self.protocol == PortProtocol::Udp.number()
+    }
+
+    /// Whether it leads to another address than it was addressed to.
+    pub(crate) fn is_led_on(&self) -> bool {
+        self.destination != self.answered_by
     }
 }
 
@@ -88,6 +100,10 @@ pub(crate) fn forget(
         let mut request = message(IPCTNL_MSG_CT_DELETE, payload.first().copied().unwrap_or(AF_UNSPEC));
         request.nest(CTA_TUPLE_ORIG, |nest| {
             for part in original.nested() {
+                if part.kind == CTA_TUPLE_ZONE {
+                    nest.bytes(part.kind, part.payload);
+                    continue;
+                }
                 nest.nest(part.kind, |inner| {
                     for value in part.nested() {
                         inner.bytes(value.kind, value.payload);
@@ -132,6 +148,11 @@ fn address(tuple: Attributes<'_>, ipv4: u16, ipv6: u16) -> Option<IpAddr> {
     addresses.get(ipv4).and_then(|address| address.ipv4()).map(IpAddr::from).or_else(ipv6)
 }
 
+/// One of its ports, where its protocol has any.
+fn port(tuple: Attributes<'_>, which: u16) -> Option<u16> {
+    tuple.get(CTA_TUPLE_PROTO)?.nested().get(which)?.payload.try_into().ok().map(u16::from_be_bytes)
+}
+
 /// Whether both sides have closed it, as they have nearly all of a busy server's. Whoever takes its ports again begins another.
 fn has_ended(attributes: Attributes<'_>) -> bool {
     let tcp = attributes.get(CTA_PROTOINFO).and_then(|info| info.nested().get(CTA_PROTOINFO_TCP));
@@ -142,12 +163,12 @@ fn parse(attributes: Attributes<'_>) -> Option<Connection> {
     let original = attributes.get(CTA_TUPLE_ORIG)?.nested();
     let reply = attributes.get(CTA_TUPLE_REPLY)?.nested();
     let protocol = original.get(CTA_TUPLE_PROTO)?.nested();
-    let port = protocol.get(CTA_PROTO_DST_PORT).and_then(|port| port.payload.try_into().ok());
     Some(Connection {
         protocol: *protocol.get(CTA_PROTO_NUM)?.payload.first()?,
         destination: address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
-        destination_port: port.map_or(0, u16::from_be_bytes),
+        destination_port: port(original, CTA_PROTO_DST_PORT).unwrap_or(0),
         answered_by: address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        answered_at_port: port(reply, CTA_PROTO_SRC_PORT).unwrap_or(0),
         is_answered: attributes.get(CTA_STATUS)?.u32_be()? & SEEN_REPLY != 0,
     })
 }
@@ -174,6 +195,7 @@ mod tests {
                 });
                 tuple.nest(CTA_TUPLE_PROTO, |protocol| {
                     protocol.bytes(CTA_PROTO_NUM, &[6]);
+                    protocol.u16_be(CTA_PROTO_SRC_PORT, 81);
                     protocol.u16_be(CTA_PROTO_DST_PORT, 80);
                 });
             });
@@ -192,6 +214,7 @@ mod tests {
             destination: Ipv4Addr::new(10, 0, 0, 2).into(),
             destination_port: 80,
             answered_by: Ipv4Addr::new(10, 0, 0, 7).into(),
+            answered_at_port: 81,
             is_answered: true,
         };
         assert_eq!(parse(Attributes::after(&connection(ESTABLISHED), HEADER)), Some(expected));

@@ -248,6 +248,7 @@ fn key_type(key: Key) -> (u32, u32) {
         Key::Ipv6Address => (8, 16),
         Key::Protocol => (12, 4),
         Key::Port => (13, 4),
+        Key::Mark => (19, 4),
         Key::Number => (4, 4),
         Key::Link => (41, 16),
         Key::Mac => (9, 8),
@@ -288,7 +289,7 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
         request.u32_be(7, length);
     }
     request.u32_be(10, id);
-    if matches!(map.key[..], [Key::Number | Key::Link]) {
+    if matches!(map.key[..], [Key::Number | Key::Link | Key::Mark]) {
         request.bytes(NFTA_SET_USERDATA, &HOST_ORDER);
     }
     request
@@ -433,15 +434,16 @@ fn put(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.u32_be(1, FIRST_WORD + word);
             data.nest(2, |nest| nest.bytes(NFTA_DATA_VALUE, value));
         }
-        Expression::NumberGenerator { modulus } => {
+        Expression::NumberGenerator { modulus, offset } => {
             data.u32_be(1, FIRST_WORD);
             data.u32_be(2, *modulus);
             data.u32_be(3, 0);
-            data.u32_be(4, 0);
+            data.u32_be(4, *offset);
         }
-        Expression::Hash { words, modulus } => {
-            // Source, target, length, modulus, seed: without one the kernel takes another on each machine.
-            for (kind, value) in [(1, FIRST_WORD), (2, FIRST_WORD), (3, 4 * words), (4, *modulus), (5, 1)] {
+        Expression::Hash { words, modulus, offset } => {
+            // Source, target, length, modulus, seed, offset. Without a seed the kernel takes another on each machine.
+            for (kind, value) in [(1, FIRST_WORD), (2, FIRST_WORD), (3, 4 * words), (4, *modulus), (5, 1), (6, *offset)]
+            {
                 data.u32_be(kind, value);
             }
         }

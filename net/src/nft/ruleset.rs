@@ -61,6 +61,7 @@ pub(crate) enum Key {
     Port,
     /// A number in the host's octet order.
     Number,
+    Mark,
     Link,
     Mac,
 }
@@ -101,6 +102,8 @@ pub(crate) enum Verdict {
     Accept,
     Drop,
     Goto(String),
+    /// There, and back where that ends without a verdict.
+    Jump(String),
 }
 
 /// How long a connection without traffic is known.
@@ -142,10 +145,10 @@ pub(crate) enum Expression {
     Mask { mask: Vec<u8> },
     /// Loads a constant.
     Immediate { word: u32, value: Vec<u8> },
-    /// Counts up modulo.
-    NumberGenerator { modulus: u32 },
-    /// Replaces word 0 by the hash (Jenkins, the same on every machine) of so many words, modulo.
-    Hash { words: u32, modulus: u32 },
+    /// Counts up modulo, from an offset.
+    NumberGenerator { modulus: u32, offset: u32 },
+    /// Replaces word 0 by the hash (Jenkins, the same on every machine) of so many words, modulo, and plus an offset.
+    Hash { words: u32, modulus: u32, offset: u32 },
     /// Ends the rule unless word 0 on is in the set.
     InSet { set: String },
     /// Ends the rule if it is.
@@ -311,6 +314,7 @@ impl Verdict {
         match self {
             Self::Drop => (0, ""),
             Self::Accept => (1, ""),
+            Self::Jump(chain) => (-3, chain),
             Self::Goto(chain) => (-4, chain),
         }
     }
@@ -376,6 +380,11 @@ pub(crate) fn incoming_link(name: &str, equal: bool) -> Rule {
 /// `iifname BEGIN*`, or `iifname != BEGIN*`.
 pub(crate) fn incoming_link_begins(begin: &str, equal: bool) -> Rule {
     vec![load_port(), Expression::Compare { equal, value: begin.as_bytes().to_vec() }]
+}
+
+/// Loads the connection's mark.
+pub(crate) fn load_connection_mark() -> Expression {
+    Expression::Conntrack { key: CT_MARK, word: 0 }
 }
 
 /// Loads the name of the link that something came in by.

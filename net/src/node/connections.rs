@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
 
 use skep_common::PortProtocol;
 
+use super::senders;
 use crate::balance::is_for_rules;
 use crate::diff::Op;
 use crate::files::NetPaths;
@@ -17,7 +18,7 @@ use crate::model::{Layer, Place};
 use crate::net::forget_untranslated;
 use crate::results::{Backend, Endpoint};
 use crate::state::{NodeRecord, State};
-use crate::{ipv6, plan, ports};
+use crate::{plan, ports};
 
 /// Whether rules for routed packets are changed in a place.
 pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
@@ -31,33 +32,50 @@ pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
 
 /// Connections that may lead nowhere after a change. A busy machine tracks half a million, and the kernel looks through all of them
 /// for a tenth of a second: so this is kept until nobody waits for it who starts or ends a container.
-#[derive(Clone)]
+#[derive(Debug)]
 pub(super) struct Stale {
     state: State,
     /// All backends that have gone or get nothing new since the last time, if that is known.
     lost: Option<Vec<OverlayEndpoint>>,
     changed: BTreeSet<Place>,
+    /// Where [`senders`] may be misled.
+    misleading: BTreeSet<Place>,
 }
 
 impl Stale {
     /// In the places that are changed.
     pub(super) fn new(state: &State, lost: Option<Vec<OverlayEndpoint>>, is_changed: impl Fn(&Place) -> bool) -> Self {
         let balancers = state.node.iter().flat_map(|node| &node.intent.networks).map(plan::balancer_place);
-        Self { state: state.clone(), lost, changed: balancers.chain([Place::Host]).filter(is_changed).collect() }
+        let changed = balancers.chain([Place::Host]).filter(is_changed).collect();
+        Self { state: state.clone(), lost, changed, misleading: BTreeSet::new() }
     }
 
-    /// Takes out those of backends that are known to have gone: no task is stopped on the word that they are forgotten.
-    fn take_gone(&mut self) -> Option<Self> {
+    /// And those of senders over UDP in these places.
+    pub(super) fn with_senders(self, misleading: BTreeSet<Place>) -> Self {
+        Self { misleading, ..self }
+    }
+
+    /// The same in all that are changed, as it is not known how.
+    pub(super) fn with_all_senders(self) -> Self {
+        Self { misleading: self.changed.clone(), ..self }
+    }
+
+    /// Takes out those of backends that are known to have gone, and of misled senders: no task is stopped on the word that they
+    /// are forgotten.
+    fn take_unawaited(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
-        let gone: Vec<_> = self.lost.as_mut()?.extract_if(.., |lost| !is_there(intent, lost)).collect();
+        let gone = self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_there(intent, lost)).collect());
+        let (gone, misleading): (Vec<_>, _) = (gone.unwrap_or_default(), std::mem::take(&mut self.misleading));
         let changed = self.changed.iter().filter(|place| **place != Place::Host).cloned().collect();
-        (!gone.is_empty()).then(|| Self { state: self.state.clone(), lost: Some(gone), changed })
+        let is_any = !gone.is_empty() || !misleading.is_empty();
+        is_any.then(|| Self { state: self.state.clone(), lost: Some(gone), changed, misleading })
     }
 
     /// Has the kernel forget those that do.
     pub(super) fn forget(self, linux: &mut Linux) {
         let Some(node) = &self.state.node else { return };
         forget_lost_backends(node, linux, self.lost.as_deref(), &self.changed);
+        senders::forget(&self.state, node, &self.misleading, linux);
         if node.ingress_gateway_address.is_some() && self.changed.contains(&Place::Host) {
             // Senders to ports that the mesh publishes over UDP are seen as new.
             let published = node.intent.services.iter().flat_map(|service| &service.ports);
@@ -69,38 +87,83 @@ impl Stale {
     }
 }
 
-/// The connections of backends that are gone are cut while the next change is made, by one thread at a time.
+/// The connections of backends that are gone are cut while the next changes are made, by one thread at a time. Those that go
+/// meanwhile share its next look.
 #[derive(Debug, Default)]
-pub(crate) struct Cutter(Mutex<Option<Cut>>);
+pub(crate) struct Cutter(Arc<Cuts>);
 
-/// Whose connections are being cut, and by whom.
-type Cut = (Vec<OverlayEndpoint>, JoinHandle<()>);
+#[derive(Debug, Default)]
+struct Cuts {
+    work: Mutex<Work>,
+    done: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Work {
+    /// Whose connections are being cut; `None` while there is no thread.
+    present: Option<Vec<OverlayEndpoint>>,
+    next: Option<Stale>,
+}
 
 impl Cutter {
     /// Has the kernel forget what is stale. What somebody waits for is done when this returns.
     pub(super) fn forget(&self, mut stale: Stale, paths: &NetPaths, linux: &mut Linux) {
-        let gone = stale.take_gone();
+        let gone = stale.take_unawaited();
         stale.forget(linux);
-        let Some(gone) = gone else { return };
-        let mut cut = self.wait_if(|_| true);
-        let (paths, copy) = (paths.clone(), gone.clone());
-        match thread::Builder::new().name("skep-cut".to_owned()).spawn(move || copy.forget(&mut Linux::new(&paths))) {
-            Ok(thread) => *cut = Some((gone.lost.unwrap_or_default(), thread)),
-            Err(_) => gone.forget(linux),
+        if gone.is_some_and(|gone| self.0.lock().add(gone)) {
+            let (cuts, paths) = (Arc::clone(&self.0), paths.clone());
+            let cut = move || cuts.carry_out(|gone| gone.forget(&mut Linux::new(&paths)));
+            if thread::Builder::new().name("skep-cut".to_owned()).spawn(cut).is_err() {
+                self.0.carry_out(|gone| gone.forget(linux));
+            }
         }
     }
 
     /// Returns when no connection will be cut that somebody makes to a backend of this intent.
     pub(super) fn spare(&self, intent: &NodeIntent) {
-        drop(self.wait_if(|gone| gone.iter().any(|gone| is_there(intent, gone))));
+        drop(self.0.done.wait_while(self.0.lock(), |work| work.gone().any(|gone| is_there(intent, gone))));
+    }
+}
+
+impl Cuts {
+    fn lock(&self) -> MutexGuard<'_, Work> {
+        self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wait_if(&self, matters: impl FnOnce(&[OverlayEndpoint]) -> bool) -> MutexGuard<'_, Option<Cut>> {
-        let mut cut = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if cut.take_if(|(gone, _)| matters(gone)).is_some_and(|(_, thread)| thread.join().is_err()) {
-            tracing::warn!("connections to backends that are gone may hang");
+    /// Cuts until nothing is left.
+    fn carry_out(&self, mut cut: impl FnMut(Stale)) {
+        loop {
+            let next = self.lock().take();
+            self.done.notify_all();
+            let Some(gone) = next else { return };
+            cut(gone);
         }
-        cut
+    }
+}
+
+impl Work {
+    /// Returns whether nobody is there to do it.
+    fn add(&mut self, mut gone: Stale) -> bool {
+        if let Some(earlier) = self.next.take() {
+            gone.lost.get_or_insert_default().extend(earlier.lost.into_iter().flatten());
+            gone.changed.extend(earlier.changed);
+            gone.misleading.extend(earlier.misleading);
+        }
+        self.next = Some(gone);
+        let is_idle = self.present.is_none();
+        self.present.get_or_insert_default();
+        is_idle
+    }
+
+    /// The next cut, after the present one has ended.
+    fn take(&mut self) -> Option<Stale> {
+        let next = self.next.take();
+        self.present = next.as_ref().map(|next| next.lost.clone().unwrap_or_default());
+        next
+    }
+
+    fn gone(&self) -> impl Iterator<Item = &OverlayEndpoint> {
+        self.present.iter().chain(self.next.iter().flat_map(|next| &next.lost)).flatten()
     }
 }
 
@@ -121,9 +184,8 @@ fn may_have_stale(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEn
 /// another, as whoever comes by way of the balancer does.
 fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], linux: &mut Linux) {
     let Some(ingress) = node.ingress().filter(|_| !published.is_empty()) else { return };
-    let serving = node.intent.endpoints.iter().filter(|endpoint| endpoint.network == ingress.id && endpoint.serving);
-    let serving: BTreeSet<Ipv4Addr> = serving.map(|endpoint| endpoint.address).collect();
-    let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !serving.contains(&leg.address.addr());
+    let serving = |address| node.intent.endpoint(&ingress.id, address).is_some_and(|endpoint| endpoint.serving);
+    let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !serving(leg.address.addr());
     let sandboxes = state.records().map(|record| &record.sandbox);
     let passed_over = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_passed_over));
     let doors = passed_over.flat_map(|sandbox| {
@@ -149,6 +211,9 @@ fn forget_lost_backends(
     lost: Option<&[OverlayEndpoint]>,
     changed: &BTreeSet<Place>,
 ) {
+    if lost.is_some_and(<[_]>::is_empty) {
+        return;
+    }
     let ruled = node.intent.services.iter().filter(|service| {
         is_for_rules(service.balance, service.idle_seconds, service.ports.iter().map(|port| port.protocol))
     });
@@ -174,15 +239,48 @@ fn forget_lost_backends(
         };
         let has_ipv4 = is_ours_in_ipv4(network);
         linux.forget_of(&plan::balancer_place(network), only, |connection| {
-            let backend = match connection.answered_by {
-                IpAddr::V4(backend) => Some(backend).filter(|_| has_ipv4),
-                IpAddr::V6(backend) => network.ipv6_subnet.and_then(|subnet| ipv6::ipv4_beside(subnet, backend)),
-            };
-            let Some(backend) = backend else { return false };
-            connection.answered_by != connection.destination
+            let backend = network.ipv4_of(connection.answered_by);
+            let Some(backend) = backend.filter(|_| has_ipv4 || connection.answered_by.is_ipv6()) else { return false };
+            connection.is_led_on()
                 && network.subnet_of(backend).is_some()
                 && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
                 && serves(backend).is_none_or(|serves| !serves && connection.is_movable())
         });
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn gone(last: u8) -> Stale {
+        let endpoint = OverlayEndpoint {
+            network: NetworkId::new("app").unwrap(),
+            address: Ipv4Addr::new(10, 0, 0, last),
+            node_address: Ipv4Addr::LOCALHOST,
+            service: None,
+            serving: true,
+            draining: false,
+            names: Vec::new(),
+        };
+        let changed = [Place::Named(last.to_string())].into();
+        Stale { state: State::default(), lost: Some(vec![endpoint]), changed, misleading: BTreeSet::new() }
+    }
+
+    #[test]
+    fn backends_that_go_during_a_cut_share_the_next() {
+        let cuts = Cuts::default();
+        assert!(cuts.lock().add(gone(1)));
+        let mut seen = Vec::new();
+        cuts.carry_out(|cut| {
+            if seen.is_empty() {
+                assert!(![2, 3].into_iter().any(|last| cuts.lock().add(gone(last))), "one thread is enough");
+            }
+            seen.push((cut.lost.unwrap().len(), cut.changed.len(), cuts.lock().gone().count()));
+        });
+        assert_eq!(seen, [(1, 1, 3), (2, 2, 2)]);
+        assert_eq!(cuts.lock().gone().count(), 0);
+        assert!(cuts.lock().add(gone(4)));
     }
 }

@@ -4,22 +4,21 @@
 //! are to be, as if there were no others, and what tells the two plans apart is what tells the whole ones apart. Property
 //! (tested): its operations reach the whole plan. Where a change is more than that, there is no excerpt, or no operations.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use itertools::{EitherOrBoth, Itertools};
+use skep_common::keyed::{Difference, Keyed};
 
 use super::record::RecordChanges;
+use super::senders;
 use crate::diff::{self, Op};
-use crate::ids::{NetworkId, ServiceId};
-use crate::intent::{NodeIntent, OverlayEndpoint, ServiceIntent};
+use crate::endpoints::Endpoints;
+use crate::ids::NetworkId;
+use crate::intent::{NodeIntent, OverlayEndpoint, ServiceIntent, ServiceKey};
 use crate::model::{Place, Plan};
 use crate::plan;
 use crate::state::{NodeRecord, State};
-
-/// A service on one network.
-type Presence<'a> = (&'a NetworkId, &'a ServiceId);
 
 /// Of two states, what is concerned by that in which they differ.
 #[derive(Debug)]
@@ -40,26 +39,26 @@ impl Excerpt {
         {
             return None;
         }
-        let changed = differing(&old.intent.endpoints, &new.intent.endpoints, |endpoint| endpoint.key());
+        let changed: Vec<_> = new.intent.endpoints.since(&old.intent.endpoints).collect();
         let either = || changed.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|endpoint| &***endpoint);
-        let listed = differing(&old.intent.services, &new.intent.services, |service| service.key());
-        let services: HashSet<Presence<'_>> = either()
+        let listed: Vec<_> = new.intent.services.since(&old.intent.services).collect();
+        let services: BTreeSet<ServiceKey> = either()
             .chain(of_other_containers(before, after, &new.intent))
-            .filter_map(|endpoint| Some((&endpoint.network, endpoint.service.as_ref()?)))
+            .filter_map(|endpoint| Some((endpoint.network.clone(), endpoint.service.clone()?)))
             .chain(listed.iter().filter_map(|(old, new)| Some(old.or(*new)?.key())))
             .collect();
         let unchanged = beside(&new.intent, &services, either());
         let side = |state: &State, record: &NodeRecord, own: Vec<&Arc<OverlayEndpoint>>| {
-            let endpoints = unchanged.iter().chain(&own).map(|endpoint| Arc::clone(endpoint)).collect();
+            let mut endpoints = unchanged.clone();
+            endpoints.extend(own.into_iter().cloned());
             State { node: Some(Arc::new(with_only(record, &services, endpoints))), ..state.clone() }
         };
-        let networks = either().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| *network));
-        let amendment = |(old, new): &(Option<&Arc<OverlayEndpoint>>, Option<&Arc<OverlayEndpoint>>)| {
-            old.or(*new).map(|endpoint| ((endpoint.network.clone(), endpoint.address), new.cloned()))
-        };
-        let marked = |(before, now): &(Option<&Arc<ServiceIntent>>, Option<&Arc<ServiceIntent>>)| {
+        let networks = either().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
+        let amendment =
+            |(old, new): &Difference<'_, OverlayEndpoint>| old.or(*new).map(|endpoint| (endpoint.key(), new.cloned()));
+        let marked = |(before, now): &Difference<'_, ServiceIntent>| {
             let marked = now.and_then(|service| Some((Arc::clone(service), new.mark(service)?)));
-            before.or(*now).map(|service| ((service.network.clone(), service.id.clone()), marked))
+            before.or(*now).map(|service| (service.key(), marked))
         };
         Some(Self {
             before: side(before, old, changed.iter().filter_map(|(old, _)| *old).collect()),
@@ -94,18 +93,12 @@ impl Excerpt {
         let lost = both.flat_map(|(before, after)| before.intent.lost_endpoints(&after.intent));
         lost.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
     }
-}
 
-/// Of two lists in the order of their keys, what is not the same in both.
-fn differing<'a, T: PartialEq, K: Ord>(
-    old: &'a [T],
-    new: &'a [T],
-    key: impl Fn(&'a T) -> K,
-) -> Vec<(Option<&'a T>, Option<&'a T>)> {
-    // What is shared is equal without a look into it.
-    let order = |old: &&'a T, new: &&'a T| if old == new { std::cmp::Ordering::Equal } else { key(old).cmp(&key(new)) };
-    let pairs = old.iter().merge_join_by(new, order).map(EitherOrBoth::left_and_right);
-    pairs.filter(|(old, new)| old != new).collect()
+    /// Where senders over UDP may be misled afterwards.
+    pub(super) fn misleading(&self) -> BTreeSet<Place> {
+        let both = self.before.node.iter().zip(&self.after.node);
+        both.flat_map(|(before, after)| senders::misleading(&before.intent, &after.intent)).collect()
+    }
 }
 
 /// The endpoints of containers that have come, gone or changed: whether the host leads to one by itself depends on that.
@@ -124,43 +117,42 @@ fn of_other_containers<'a>(
     legs.filter_map(|leg| intent.endpoint(&leg.network, leg.address.addr()))
 }
 
-/// The endpoints that have not `changed` and belong in the excerpt: the other tasks of these services, and of each node of
+/// The endpoints that have not `changed` and belong in the excerpt: the other tasks of these services, and of each other node of
 /// which something has changed one that stays, for frames are taken from a node as long as it has any.
 fn beside<'a>(
-    intent: &'a NodeIntent,
-    services: &HashSet<Presence<'_>>,
+    intent: &NodeIntent,
+    services: &BTreeSet<ServiceKey>,
     changed: impl Iterator<Item = &'a OverlayEndpoint>,
-) -> Vec<&'a Arc<OverlayEndpoint>> {
-    let (keys, mut nodes): (HashSet<(&NetworkId, Ipv4Addr)>, BTreeSet<Ipv4Addr>) =
+) -> Endpoints {
+    let (keys, mut nodes): (BTreeSet<_>, BTreeSet<Ipv4Addr>) =
         changed.map(|endpoint| (endpoint.key(), endpoint.node_address)).unzip();
-    // Few are compared sooner than one is hashed.
-    let ids: BTreeSet<&ServiceId> = services.iter().map(|(_, service)| *service).collect();
-    let is_of_services = |endpoint: &OverlayEndpoint| {
-        endpoint.service.as_ref().is_some_and(|id| ids.contains(id) && services.contains(&(&endpoint.network, id)))
-    };
-    let belongs = |endpoint: &&Arc<OverlayEndpoint>| {
-        let is_kept =
-            (is_of_services(endpoint) || nodes.contains(&endpoint.node_address)) && !keys.contains(&endpoint.key());
-        if is_kept {
-            nodes.remove(&endpoint.node_address);
+    nodes.remove(&intent.data_path_address);
+    let stays = |endpoint: &&Arc<OverlayEndpoint>| !keys.contains(&endpoint.key());
+    let tasks = services.iter().flat_map(|(network, service)| intent.endpoints.of(network, Some(service)));
+    let mut kept: Endpoints = tasks.filter(stays).cloned().collect();
+    for task in kept.iter() {
+        nodes.remove(&task.node_address);
+    }
+    // Nearly every node has a balancer, and those are few.
+    let balancers = intent.networks.iter().flat_map(|network| intent.endpoints.of(&network.id, None));
+    for endpoint in balancers.chain(intent.endpoints.iter()) {
+        if nodes.is_empty() {
+            break;
         }
-        is_kept
-    };
-    intent.endpoints.iter().filter(belongs).collect()
+        if nodes.contains(&endpoint.node_address) && stays(&endpoint) {
+            nodes.remove(&endpoint.node_address);
+            kept.insert(Arc::clone(endpoint));
+        }
+    }
+    kept
 }
 
 /// The record with these services and endpoints alone.
-fn with_only(
-    record: &NodeRecord,
-    services: &HashSet<Presence<'_>>,
-    mut endpoints: Vec<Arc<OverlayEndpoint>>,
-) -> NodeRecord {
-    endpoints.sort_by(|one, other| one.key().cmp(&other.key()));
-    let services = services.iter().sorted().filter_map(|(network, id)| record.intent.service(network, id));
+fn with_only(record: &NodeRecord, services: &BTreeSet<ServiceKey>, endpoints: Endpoints) -> NodeRecord {
+    let services = services.iter().filter_map(|key| record.intent.services.get(key));
     let intent = NodeIntent { services: services.cloned().collect(), endpoints, ..record.intent.frame() };
-    let marks: BTreeMap<String, u32> =
-        intent.services.iter().filter_map(|service| record.mark_entry(service)).collect();
-    NodeRecord { intent, marks: Arc::new(marks), mesh_entries: record.mesh_entries.clone(), ..*record }
+    let marks = intent.services.iter().filter_map(|service| record.mark_entry(service)).collect();
+    NodeRecord { intent, marks, mesh_entries: record.mesh_entries.clone(), ..*record }
 }
 
 /// The operation as it is carried out among all other services, if it leaves alone what they have.

@@ -1,6 +1,6 @@
 //! The node's record: what is chosen here for an intent, and how others read it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -82,14 +82,9 @@ impl Net {
         }
         let ingress = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
         let held = before.and_then(|record| record.ingress_gateway_address);
-        let marks = match before {
-            Some(before) if before.intent.services == intent.services => Arc::clone(&before.marks),
-            Some(before) => Arc::new(state::assign_marks(&before.marks, &intent.services)),
-            None => Arc::new(state::assign_marks(&BTreeMap::new(), &intent.services)),
-        };
         Ok(NodeRecord {
             version: state::VERSION,
-            marks,
+            marks: state::assign_marks(before, &intent.services),
             tunnel_address,
             underlay_mtu,
             ingress_gateway_address: match ingress {
@@ -105,29 +100,26 @@ impl Net {
 
 /// Takes in what has changed since the record was written.
 fn amend(record: &mut NodeRecord, changes: RecordChanges) {
-    let (endpoints, services) = (BTreeMap::from_iter(changes.entries), BTreeMap::from_iter(changes.others));
-    let (intent, marks) = (&mut record.intent, Arc::make_mut(&mut record.marks));
-    let amended: BTreeSet<_> = endpoints.keys().map(|(network, address)| (network, *address)).collect();
-    intent.endpoints.retain(|endpoint| !amended.contains(&endpoint.key()));
-    intent.endpoints.extend(endpoints.into_values().flatten());
-    let amended: BTreeSet<_> = services.keys().map(|(network, id)| (network, id)).collect();
-    for service in intent.services.extract_if(.., |service| amended.contains(&service.key())) {
-        marks.remove(&state::mark_key(&service));
+    let NodeRecord { intent, marks, .. } = record;
+    for (key, endpoint) in changes.entries {
+        intent.endpoints.remove(&key);
+        intent.endpoints.extend(endpoint);
     }
-    for (service, mark) in services.into_values().flatten() {
-        marks.insert(state::mark_key(&service), mark);
-        intent.services.push(service);
+    for (key, marked) in changes.others {
+        if let Some(service) = intent.services.remove(&key) {
+            marks.remove(&state::mark_key(&service));
+        }
+        if let Some((service, mark)) = marked {
+            marks.insert(state::mark_key(&service), mark);
+            intent.services.insert(service);
+        }
     }
-    record.intent = record.intent.without_strays();
 }
 
 /// Over which balancers clients of the mesh come in, on any node.
 fn mesh_entries(intent: &NodeIntent) -> Vec<Ipv4Addr> {
     let Some(ingress) = intent.networks.iter().find(|network| network.ingress) else { return Vec::new() };
-    let others = intent
-        .endpoints_on(&ingress.id)
-        .iter()
-        .filter(|endpoint| endpoint.service.is_none() && endpoint.names.is_empty());
+    let others = intent.endpoints.of(&ingress.id, None).filter(|endpoint| endpoint.names.is_empty());
     let all: BTreeSet<Ipv4Addr> = ingress.lb_address.into_iter().chain(others.map(|other| other.address)).collect();
     all.into_iter().collect()
 }

@@ -234,6 +234,9 @@ pub(crate) fn displaced(state: &State) -> Vec<DisplacedPort> {
     let services = state.node.iter().flat_map(|node| &node.intent.services);
     let holders: Vec<&SandboxRecord> = state.records().filter(|it| !it.sandbox.ports.is_empty()).collect();
     let mut displaced = Vec::new();
+    if holders.is_empty() {
+        return displaced;
+    }
     for (service, port) in services.flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
         let holder = holders.iter().find(|record| {
             record.sandbox.ports.iter().any(|bound| {

@@ -13,9 +13,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::IpNet;
 use skep_common::PortProtocol;
 
 use super::sandbox::{TRANSPORTS, transports_set};
+use crate::intent::PublishedPort;
 use crate::ipv6;
 use crate::model::{Family, Layer, Space, WayBack};
 use crate::nft::ruleset::{self, rule};
@@ -53,61 +55,57 @@ pub(super) fn needs(sysctl: &str) -> bool {
     sysctl.ends_with("fwmark_accept") || sysctl.ends_with("fwmark_reflect") || sysctl.ends_with("/rp_filter")
 }
 
+/// A leg's addresses, with the lengths of their subnets.
+fn subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
+    leg.ipv4().map(IpNet::from).into_iter().chain(leg.ipv6.as_ref().map(|ipv6| ipv6.address.into()))
+}
+
 /// Over its leg on the mesh's network a task is reached at published ports only, and reaches nobody.
 pub(super) fn rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Ruleset) {
     let of = |leg: &Endpoint| leg.addresses().find(|address| Layer::from(Family::of(*address)) == ruleset.layer);
-    let Some(own) = of(leg) else { return };
+    let Some(subnet) = subnets(leg).find(|subnet| Layer::from(Family::of(subnet.addr())) == ruleset.layer) else {
+        return;
+    };
+    let own = subnet.addr();
     let incoming = || ruleset::incoming_link(&leg.interface, true);
     let outgoing = || ruleset::outgoing_link(&leg.interface, true);
     let transports = || vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }];
     // A server that answers over UDP without saying from where does so from the address that its own routes have.
     let door = record.sandbox.endpoints.iter().find(|leg| leg.default_route).and_then(of).unwrap_or(own);
     let asked = record.intent.endpoints.iter().find(|endpoint| *endpoint.network.id() == leg.network);
-    let published = asked.iter().flat_map(|endpoint| &endpoint.published);
-    let redirects: Vec<Rule> = published
-        .map(|port| {
-            rule([
-                incoming(),
-                ruleset::destination(own),
-                ruleset::protocol(port.protocol),
-                ruleset::destination_port(port.published),
-                ruleset::dnat(door, port.target),
-            ])
-        })
-        .collect();
+    let published = || asked.iter().flat_map(|endpoint| &endpoint.published);
+    let over_udp = || published().filter(|port| port.protocol == PortProtocol::Udp);
+    let to = |port: &PublishedPort| {
+        let number = ruleset::destination_port(port.published);
+        rule([incoming(), ruleset::destination(own), ruleset::protocol(port.protocol), number])
+    };
+    // To a balancer, as which some clients appear, they have the leg's.
+    let masked =
+        over_udp().map(|port| rule([ruleset::source(subnet.trunc()), to(port), ruleset::dnat(own, port.target)]));
+    let redirects = masked.chain(published().map(|port| rule([to(port), ruleset::dnat(door, port.target)]))).collect();
+    // What is led to where it was addressed does not count as translated.
+    let unchanged = over_udp().filter(|port| port.published == port.target).map(to);
     let zone = rule([incoming(), vec![ruleset::load_end_of_sender(0), E::SetZone { word: 0 }]]);
     let mark =
         rule([incoming(), vec![ruleset::load_sender(0), E::SetMark { word: 0 }, E::SetConnectionMark { word: 0 }]]);
     // Connections have the mark by themselves.
     let restore = rule([ruleset::other_protocol(PortProtocol::Tcp), ruleset::restore_mark()]);
-    let only_translated = |others: Rule| {
-        vec![
-            rule([others, ruleset::accept()]),
-            rule([ruleset::translated(), ruleset::accept()]),
-            rule([transports(), ruleset::discard()]),
-        ]
+    let only = |accepted: Vec<Rule>| -> Vec<Rule> {
+        let accepted = accepted.into_iter().map(|it| rule([it, ruleset::accept()]));
+        accepted.chain([rule([transports(), ruleset::discard()])]).collect()
     };
+    let let_in = [ruleset::incoming_link(&leg.interface, false), ruleset::translated()];
+    let let_in = only(let_in.into_iter().chain(unchanged).collect());
+    let let_out = only(vec![ruleset::outgoing_link(&leg.interface, false), ruleset::established()]);
     let no_way_through = vec![rule([incoming(), ruleset::discard()]), rule([outgoing(), ruleset::discard()])];
     ruleset.maps.push(transports_set());
     ruleset.chains.extend([
         Chain::base("mesh-zone", "filter", Hook::Prerouting, -300, vec![zone]),
         Chain::base("mesh-mark", "filter", Hook::Prerouting, -150, vec![mark]),
         Chain::base("mesh", "nat", Hook::Prerouting, -100, redirects),
-        Chain::base(
-            "mesh-in",
-            "filter",
-            Hook::Input,
-            0,
-            only_translated(ruleset::incoming_link(&leg.interface, false)),
-        ),
+        Chain::base("mesh-in", "filter", Hook::Input, 0, let_in),
         Chain::base("mesh-through", "filter", Hook::Forward, 0, no_way_through),
         Chain::base("mesh-back", "route", Hook::Output, -150, vec![restore]),
-        Chain::base(
-            "mesh-out",
-            "filter",
-            Hook::Output,
-            0,
-            only_translated(ruleset::outgoing_link(&leg.interface, false)),
-        ),
+        Chain::base("mesh-out", "filter", Hook::Output, 0, let_out),
     ]);
 }

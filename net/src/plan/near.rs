@@ -105,7 +105,7 @@ pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr) -> (Vec<Ma
         }
         let modulus = u32::try_from(numbered.elements.len()).unwrap_or(u32::MAX);
         let map = numbered.name.clone();
-        let choose = vec![E::NumberGenerator { modulus }, E::InMap { map }, E::Dnat { family, port: true }];
+        let choose = vec![E::NumberGenerator { modulus, offset: 0 }, E::InMap { map }, E::Dnat { family, port: true }];
         let key = ruleset::port_key(port.protocol, port.published);
         maps[0].elements.push((key, Value::Verdict(Verdict::Goto(name.clone()))));
         maps.push(numbered);

@@ -67,7 +67,7 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
             let node_address = [HERE, THERE, Ipv4Addr::new(192, 0, 2, 3)][usize::from(choices.next() % 3)];
             let service = SERVICES.get(usize::from(choices.next() % 4)).map(|name| ServiceId::new(*name).unwrap());
             if choices.mostly(3) {
-                intent.endpoints.push(Arc::new(OverlayEndpoint {
+                intent.endpoints.insert(OverlayEndpoint {
                     network: network.id.clone(),
                     address: Ipv4Addr::new(10, 0, third, last),
                     node_address,
@@ -75,7 +75,7 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
                     serving: choices.mostly(3),
                     draining: choices.mostly(2),
                     names: vec![format!("task.{last}"), ["shared", "db"][usize::from(last % 2)].to_owned()],
-                }));
+                });
             }
         }
         for (index, name) in (0..).zip(SERVICES) {
@@ -83,7 +83,7 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
                 let protocol = if choices.mostly(2) { PortProtocol::Tcp } else { PortProtocol::Udp };
                 let (published, masquerade) = (8080 + index, !choices.mostly(8));
                 let port = PublishedPort { host_ip: None, published, target: 80, protocol, masquerade };
-                intent.services.push(Arc::new(ServiceIntent {
+                intent.services.insert(ServiceIntent {
                     id: ServiceId::new(name).unwrap(),
                     name: name.to_owned(),
                     aliases: choices.some("shared".to_owned()).into_iter().collect(),
@@ -92,12 +92,12 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
                     balance: Balance::default(),
                     idle_seconds: (!choices.mostly(4)).then_some(600),
                     ports: if network.ingress && choices.mostly(2) { vec![port] } else { Vec::new() },
-                }));
+                });
             }
         }
         intent.networks.push(network);
     }
-    intent.without_strays()
+    intent
 }
 
 fn treatment(choices: &mut Choices<'_>) -> Treatment {
@@ -123,10 +123,9 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
     let intent = intent_of(&mut choices);
     intent.validate().unwrap();
     let ingress = intent.networks.iter().any(|network| network.ingress && network.lb_address.is_some());
-    let held = before.and_then(|state| state.node.as_ref()).map(|node| node.marks.clone());
     state.node = Some(Arc::new(NodeRecord {
         version: state::VERSION,
-        marks: Arc::new(state::assign_marks(&held.unwrap_or_default(), &intent.services)),
+        marks: state::assign_marks(before.and_then(|state| state.node.as_deref()), &intent.services),
         intent,
         tunnel_address: if choices.mostly(4) { HERE } else { Ipv4Addr::UNSPECIFIED },
         underlay_mtu: 1500,
@@ -234,13 +233,15 @@ fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
     let (record, other) = (whole.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
     let mut intent = NodeIntent::clone(&record.intent);
     intent.endpoints.retain(|_| kept.mostly(6));
-    intent.endpoints.extend(other.endpoints.into_iter().filter(|_| !kept.mostly(6)));
+    intent.endpoints.extend(other.endpoints.iter().filter(|_| !kept.mostly(6)).cloned());
     intent.services.retain(|_| kept.mostly(6));
-    let is_new = |service: &Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
-    let new: Vec<_> = other.services.into_iter().filter(is_new).collect();
+    let is_new = |service: &&Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
+    let new: Vec<_> = other.services.iter().filter(is_new).cloned().collect();
     intent.services.extend(new);
-    let intent = intent.without_strays();
-    let marks = Arc::new(state::assign_marks(&record.marks, &intent.services));
+    let intent = intent.without_strays(Some(&record.intent));
+    assert_eq!(intent, intent.without_strays(None));
+    assert_eq!(intent.validate_since(Some(&record.intent)).is_ok(), intent.validate().is_ok());
+    let marks = state::assign_marks(Some(&record), &intent.services);
     let node = Some(Arc::new(NodeRecord { intent, marks, ..NodeRecord::clone(&record) }));
     let mut states = (whole.clone(), State { node, ..whole });
     // Networks that come with their first container are no matter of backends.

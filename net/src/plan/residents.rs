@@ -1,6 +1,6 @@
 //! Who is on each overlay, found without looking through everybody.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::ids::{NetworkId, ServiceId};
@@ -22,12 +22,11 @@ impl<'a> Residents<'a> {
 
     /// Of the services on a network, those that have a task on this node.
     pub(crate) fn with_tasks_here(intent: &'a NodeIntent, network: &NetworkId) -> Self {
-        let on_it = intent.endpoints_on(network).iter().map(Arc::as_ref);
-        let here = on_it.clone().filter(|endpoint| endpoint.node_address == intent.data_path_address);
-        let here: HashSet<&ServiceId> = here.filter_map(|endpoint| endpoint.service.as_ref()).collect();
-        let tasks = on_it.filter(|endpoint| endpoint.service.as_ref().is_some_and(|id| here.contains(id)));
-        let services = intent.services.iter().map(Arc::as_ref);
-        Self::of(tasks, services.filter(|it| it.network == *network && here.contains(&it.id)))
+        let here = intent.endpoints.on(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);
+        let here: BTreeSet<&ServiceId> = here.filter_map(|endpoint| endpoint.service.as_ref()).collect();
+        let tasks = here.iter().flat_map(|service| intent.endpoints.of(network, Some(service)));
+        let services = here.iter().filter_map(|service| intent.service(network, service));
+        Self::of(tasks.map(Arc::as_ref), services.map(Arc::as_ref))
     }
 
     fn of(

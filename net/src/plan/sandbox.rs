@@ -111,6 +111,13 @@ fn leg(
     if let Some(ipv6) = &endpoint.ipv6 {
         ipv6_leg(endpoint, ipv6, space);
     }
+    if is_announced(state, endpoint) {
+        let (link, has_ipv6) = (&endpoint.interface, endpoint.ipv6.is_some());
+        let ipv6 = has_ipv6.then(|| format!("net/ipv6/conf/{link}/ndisc_notify"));
+        for setting in ipv6.into_iter().chain([format!("net/ipv4/conf/{link}/arp_notify")]) {
+            space.sysctls.entry(setting).or_insert_with(|| "1".to_owned());
+        }
+    }
     if let Some(parent) = &endpoint.parent {
         if let Some(vlan) = state.networks.get(&endpoint.network).and_then(|network| network.vlan.clone()) {
             look_at(scope, &Place::Host, &parent.link);
@@ -143,6 +150,13 @@ fn leg(
         plan.space(&Place::Host).sysctls.insert(without_ipv6(&port), "1".to_owned());
     }
     Ok(())
+}
+
+/// Whether a leg tells its neighbours of its addresses: who had one before may have had another MAC address, to which they would
+/// send for half a minute. On overlays they are told by the managers, and on the gateway bridge that of IPv4 says which it is.
+pub(crate) fn is_announced(state: &State, leg: &Endpoint) -> bool {
+    let is_on_gateway_bridge = || state.gateway_bridge().is_some_and(|bridge| bridge.id == leg.network);
+    !leg.overlay && (leg.ipv6.is_some() || !is_on_gateway_bridge())
 }
 
 /// The setting that is 1 for a link without IPv6.

@@ -93,12 +93,12 @@ fn task(network: &str, address: [u8; 4], node: Ipv4Addr, serving: bool) -> Arc<O
 fn node_intent() -> NodeIntent {
     let mut intent = NodeIntent::new("node", HERE);
     intent.networks = vec![overlay("ingress", 0, true), overlay("app", 1, false)];
-    intent.endpoints = vec![
+    intent.endpoints.extend([
         task("app", [10, 0, 1, 4], HERE, true),
         task("app", [10, 0, 1, 5], THERE, true),
         task("app", [10, 0, 1, 6], THERE, false),
         task("ingress", [10, 0, 0, 4], HERE, true),
-    ];
+    ]);
     let service = |network: &str, vip, ports| ServiceIntent {
         id: ServiceId::new("web").unwrap(),
         name: "web".to_owned(),
@@ -111,10 +111,10 @@ fn node_intent() -> NodeIntent {
     };
     let port =
         PublishedPort { host_ip: None, published: 8080, target: 80, protocol: PortProtocol::Tcp, masquerade: false };
-    intent.services = vec![
-        service("ingress", Some(Ipv4Addr::new(10, 0, 0, 9)), vec![port]).into(),
-        service("app", Some(Ipv4Addr::new(10, 0, 1, 9)), vec![]).into(),
-    ];
+    intent.services.extend([
+        service("ingress", Some(Ipv4Addr::new(10, 0, 0, 9)), vec![port]),
+        service("app", Some(Ipv4Addr::new(10, 0, 1, 9)), vec![]),
+    ]);
     intent
 }
 
@@ -123,7 +123,7 @@ fn state_with(backend: Backend) -> State {
     intent.validate().unwrap();
     let node = NodeRecord {
         version: state::VERSION,
-        marks: Arc::new(state::assign_marks(&BTreeMap::new(), &intent.services)),
+        marks: state::assign_marks(None, &intent.services),
         intent,
         tunnel_address: HERE,
         underlay_mtu: 1500,
@@ -216,7 +216,7 @@ fn nftables_counts_over_serving_backends_only() {
     let plan = planned(&state_with(Backend::Nftables));
     let space = &plan.places[&Place::Named("lb_app000000".to_owned())];
     let ruleset = space.firewall.clone().unwrap().ruleset.unwrap();
-    let numbered = ruleset.maps.iter().find(|map| map.is_anonymous()).unwrap();
+    let numbered = ruleset.maps.iter().find(|map| map.name == "backends").unwrap();
     assert_eq!(numbered.elements.len(), 2);
     assert!(space.services.is_empty());
 }
@@ -256,7 +256,8 @@ fn a_task_has_its_networks_then_the_mesh_then_the_way_out() {
 /// The octets of what a table chooses from, one after the other.
 fn choices(firewall: Option<Firewall>) -> Vec<Vec<u8>> {
     let ruleset = firewall.unwrap().ruleset.unwrap();
-    let choices = ruleset.maps.iter().filter(|map| map.is_anonymous()).flat_map(|map| &map.elements);
+    let choices =
+        ruleset.maps.iter().filter(|map| map.is_anonymous() || map.name == "backends").flat_map(|map| &map.elements);
     choices.map(|(_, value)| if let Value::Octets(octets) = value { octets.clone() } else { Vec::new() }).collect()
 }
 
@@ -264,7 +265,7 @@ fn choices(firewall: Option<Firewall>) -> Vec<Vec<u8>> {
 fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer() {
     let mut state = state_with(Backend::Nftables);
     let there = task("ingress", [10, 0, 0, 5], THERE, true);
-    record_of(&mut state).intent.endpoints.push(there);
+    record_of(&mut state).intent.endpoints.insert(there);
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
     state.sandboxes.insert(record.intent.id.clone(), record.into());
     let mesh = Place::Named("ingress_sbox".to_owned());
@@ -277,7 +278,7 @@ fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer
     // Who is to appear as the balancer has to pass it.
     let node = record_of(&mut state);
     node.backend = Backend::Nftables;
-    Arc::make_mut(&mut node.intent.services[0]).ports[0].masquerade = true;
+    node.intent.services.change(|it| it.network == network_id("ingress"), |it| it.ports[0].masquerade = true);
     assert_eq!(choices(host_firewall(&state)), Vec::<Vec<u8>>::new());
     assert_eq!(balanced(&state), [[10, 0, 0, 4], [10, 0, 0, 5]]);
 }
@@ -288,16 +289,21 @@ fn a_task_is_reached_at_the_ports_it_was_made_with() {
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
     let before = sandbox_firewall(&state, &record);
     let node = record_of(&mut state);
-    Arc::make_mut(&mut node.intent.services[0]).ports = vec![PublishedPort {
-        host_ip: None,
-        published: 8080,
-        target: 81,
-        protocol: PortProtocol::Tcp,
-        masquerade: false,
-    }];
+    node.intent.services.change(
+        |it| it.network == network_id("ingress"),
+        |it| {
+            it.ports = vec![PublishedPort {
+                host_ip: None,
+                published: 8080,
+                target: 81,
+                protocol: PortProtocol::Tcp,
+                masquerade: false,
+            }]
+        },
+    );
     assert_eq!(sandbox_firewall(&state, &record), before, "its service has been updated, it has not");
     let node = record_of(&mut state);
-    node.intent.services.clear();
+    node.intent.services.retain(|_| false);
     assert_eq!(sandbox_firewall(&state, &record), before);
 }
 
@@ -342,7 +348,10 @@ fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
 fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
     for backend in [Backend::Ipvs, Backend::Nftables] {
         let mut state = state_with(backend);
-        Arc::make_mut(&mut record_of(&mut state).intent.services[1]).idle_seconds = Some(600);
+        record_of(&mut state)
+            .intent
+            .services
+            .change(|it| it.network == network_id("app"), |it| it.idle_seconds = Some(600));
         let balancer = |state: &State| planned(state).places[&Place::Named("lb_app000000".to_owned())].clone();
         let time_outs = |firewall: &Option<Firewall>| {
             let ruleset = firewall.clone().unwrap().ruleset.unwrap();
@@ -363,7 +372,10 @@ fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
 fn a_client_gets_the_same_backend_from_nodes_of_both_kinds() {
     let chosen = [Backend::Ipvs, Backend::Nftables].map(|backend| {
         let mut state = state_with(backend);
-        Arc::make_mut(&mut record_of(&mut state).intent.services[1]).balance = Balance::Source;
+        record_of(&mut state)
+            .intent
+            .services
+            .change(|it| it.network == network_id("app"), |it| it.balance = Balance::Source);
         let balancer = planned(&state).places[&Place::Named("lb_app000000".to_owned())].clone();
         assert!(balancer.services.is_empty());
         choices(balancer.firewall)
@@ -404,13 +416,15 @@ fn an_address_is_given_once() {
 
 #[test]
 fn marks_stay_with_their_services() {
-    let mut services = node_intent().services;
-    let first = state::assign_marks(&BTreeMap::new(), &services);
-    assert_eq!(first.values().copied().collect::<BTreeSet<u32>>(), BTreeSet::from([0x100, 0x101]));
-    let app = services.remove(1);
-    let second = state::assign_marks(&first, std::slice::from_ref(&app));
+    let mut state = state_with(Backend::Nftables);
+    let record = record_of(&mut state);
+    assert_eq!(record.marks.values().copied().collect::<BTreeSet<u32>>(), BTreeSet::from([0x100, 0x101]));
+    let mut services = record.intent.services.clone();
+    services.retain(|service| service.network == network_id("ingress"));
+    let second = state::assign_marks(Some(record), &services);
     assert_eq!(second.len(), 1);
-    let third = state::assign_marks(&second, &node_intent().services);
+    (record.intent.services, record.marks) = (services, second.clone());
+    let third = state::assign_marks(Some(record), &node_intent().services);
     for (key, mark) in &second {
         assert_eq!(third[key], *mark);
     }
@@ -430,7 +444,7 @@ fn names_lead_to_services_and_serving_tasks() {
     assert_eq!(addresses("web.6"), None);
     assert!(names_of::overlay(&residents, &record.intent.networks[0], None).records.is_empty());
     let mut record = NodeRecord::clone(record);
-    Arc::make_mut(&mut record.intent.services[1]).vip = None;
+    record.intent.services.change(|it| it.network == network_id("app"), |it| it.vip = None);
     let names = names_of::overlay(&Residents::new(&record.intent), &record.intent.networks[1], None);
     let answer = names.get("web").unwrap();
     assert!(answer.shuffled && answer.addresses.len() == 2);
@@ -468,19 +482,27 @@ fn a_narrow_way_out_leaves_room_for_ipv6() {
 }
 
 #[test]
-fn strays_are_left_out_and_the_serving_endpoint_has_the_address() {
+fn strays_are_left_out() {
     let mut intent = node_intent();
     let count = intent.endpoints.len();
-    intent.endpoints.push(task("elsewhere", [10, 0, 9, 4], THERE, true));
-    intent.endpoints.push(task("app", [10, 0, 1, 4], THERE, false));
-    intent.endpoints.push(task("app", [10, 0, 1, 6], HERE, true));
-    Arc::make_mut(&mut intent.services[1]).network = network_id("elsewhere");
-    let intent = intent.without_strays();
-    intent.validate().unwrap();
-    assert_eq!((intent.endpoints.len(), intent.services.len()), (count, 1));
-    let node_of =
-        |last| intent.endpoints.iter().find(|it| it.address.octets() == [10, 0, 1, last]).unwrap().node_address;
-    assert_eq!((node_of(4), node_of(6)), (HERE, HERE));
+    intent.endpoints.insert(task("elsewhere", [10, 0, 9, 4], THERE, true));
+    intent.services.change(|it| it.network == network_id("app"), |it| it.network = network_id("elsewhere"));
+    let kept = intent.without_strays(Some(&node_intent()));
+    kept.validate().unwrap();
+    assert_eq!((kept.endpoints.len(), kept.services.len()), (count, 1));
+    // Who was known on a network that is gone is one, too.
+    intent.networks.truncate(1);
+    assert_eq!(intent.without_strays(Some(&kept)).endpoints.len(), 1);
+}
+
+#[test]
+fn an_address_is_found_with_the_service_that_has_it_now() {
+    let (mut endpoints, app) = (node_intent().endpoints, network_id("app"));
+    endpoints
+        .insert(OverlayEndpoint { service: None, ..OverlayEndpoint::clone(&task("app", [10, 0, 1, 4], THERE, true)) });
+    endpoints.remove(&(app.clone(), Ipv4Addr::new(10, 0, 1, 6)));
+    let of = |service| endpoints.of(&app, service).map(|it| it.address.octets()[3]).collect::<Vec<u8>>();
+    assert_eq!([of(None), of(Some(&ServiceId::new("web").unwrap()))], [[4], [5]]);
 }
 
 #[test]
@@ -488,19 +510,23 @@ fn contradictions_are_refused() {
     let refused = |change: &dyn Fn(&mut NodeIntent)| {
         let mut intent = node_intent();
         change(&mut intent);
-        intent.validate().unwrap_err().to_string()
+        let refusal = intent.validate().unwrap_err().to_string();
+        assert_eq!(intent.validate_since(Some(&node_intent())).unwrap_err().to_string(), refusal);
+        refusal
     };
     assert!(refused(&|intent| intent.networks[0].vni = 4097).contains("another network's"));
     assert!(refused(&|intent| intent.networks[1].ingress = true).contains("two ingress networks"));
-    assert!(
-        refused(&|intent| Arc::make_mut(&mut intent.endpoints[0]).address = HERE)
-            .contains("outside of its network's subnet")
-    );
-    assert!(refused(&|intent| intent.endpoints[1] = intent.endpoints[0].clone()).contains("listed twice"));
-    assert!(
-        refused(&|intent| Arc::make_mut(&mut intent.services[1]).ports = intent.services[0].ports.clone())
-            .contains("ingress")
-    );
+    let outside = |intent: &mut NodeIntent| intent.endpoints.insert(task("app", HERE.octets(), HERE, true));
+    assert!(refused(&outside).contains("outside of its network's subnet"));
+    let published = |network: &'static str| {
+        move |intent: &mut NodeIntent| {
+            let web = intent.services.iter().find(|it| !it.ports.is_empty()).unwrap();
+            let (id, network) = (ServiceId::new("other").unwrap(), network_id(network));
+            intent.services.insert(ServiceIntent { id, network, vip: None, ..ServiceIntent::clone(web) });
+        }
+    };
+    assert!(refused(&published("app")).contains("ingress"));
+    assert!(refused(&published("ingress")).contains("published twice"));
     let more = |subnet: &str| vec![subnet.parse().unwrap()];
     assert!(refused(&|intent| intent.networks[1].more_subnets = more("10.0.1.129/25")).contains("in common"));
     assert!(refused(&|intent| intent.networks[0].more_subnets = more("10.9.0.1/24")).contains("more than one subnet"));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
+use skep_common::keyed::Keyed;
 use skep_net::dns::records;
 use skep_net::{
     Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent, in_namespace,
@@ -32,13 +33,16 @@ fn any(nodes: &[Node; 2], number: u32) -> NodeIntent {
     if is(8) {
         wanted.networks[usize::from(is(0))].lb_address = None;
     }
-    for service in wanted.services.iter_mut().map(Arc::make_mut) {
-        service.vip = service.vip.filter(|_| is(9));
-        service.balance = [Balance::RoundRobin, Balance::Source][usize::from(is(10))];
-        service.idle_seconds = is(11).then_some(600);
-        service.ports.iter_mut().for_each(|port| port.masquerade = is(12));
-        service.ports.retain(|_| is(13));
-    }
+    wanted.services.change(
+        |_| true,
+        |service| {
+            service.vip = service.vip.filter(|_| is(9));
+            service.balance = [Balance::RoundRobin, Balance::Source][usize::from(is(10))];
+            service.idle_seconds = is(11).then_some(600);
+            service.ports.iter_mut().for_each(|port| port.masquerade = is(12));
+            service.ports.retain(|_| is(13));
+        },
+    );
     if is(14) && is(15) {
         wanted.networks.remove(usize::from(is(0)));
     }
@@ -62,7 +66,7 @@ fn one_intent_after_the_other_is_met_at_one_go() {
 /// What a node is told of so many services, each with a published port, and with three tasks on the nodes in turn.
 fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
     let mut wanted = intent(nodes, node, &[]);
-    wanted.services.clear();
+    wanted.services.retain(|_| false);
     for network in &mut wanted.networks {
         network.subnet = Ipv4Net::new(network.subnet.network(), 16).unwrap();
     }
@@ -72,7 +76,7 @@ fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
             let address = |kind: u8| Ipv4Addr::new(10, second, 4 * kind + high, low);
             let (published, protocol) = (10_000 + number, PortProtocol::Tcp);
             let port = PublishedPort { host_ip: None, published, target: 80, protocol, masquerade: false };
-            wanted.services.push(Arc::new(ServiceIntent {
+            wanted.services.insert(ServiceIntent {
                 id: id.clone(),
                 name: id.to_string(),
                 aliases: Vec::new(),
@@ -81,7 +85,7 @@ fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
                 balance: Balance::default(),
                 idle_seconds: None,
                 ports: Some(port).filter(|_| on == INGRESS).into_iter().collect(),
-            }));
+            });
             wanted.endpoints.extend((2..5).map(|kind| {
                 Arc::new(OverlayEndpoint {
                     network: network(on),
@@ -98,13 +102,21 @@ fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
     wanted
 }
 
+/// A task of the last of so many services.
+fn last_task(wanted: &NodeIntent, services: u16) -> OverlayEndpoint {
+    let id = ServiceId::new(format!("s{}", services - 1)).unwrap();
+    let tasks = wanted.endpoints.on(&network(APP)).filter(|it| it.service.as_ref() == Some(&id));
+    OverlayEndpoint::clone(tasks.last().unwrap())
+}
+
 #[test]
 fn a_change_costs_the_same_among_any_number_of_services() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let operations = |services: u16, serving: bool| {
             let mut wanted = with_services(&nodes, &nodes[0], services);
-            Arc::make_mut(wanted.endpoints.last_mut().unwrap()).serving = serving;
+            let task = last_task(&wanted, services);
+            wanted.endpoints.insert(OverlayEndpoint { serving, ..task });
             let report = nodes[0].run(|net| net.apply_node(&wanted)).unwrap();
             assert!(report.failures.is_empty(), "{report:?}");
             report.operations
@@ -181,7 +193,7 @@ fn others_know_of_a_backend_that_was_written_down_alone() {
         };
         assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         let written = files();
-        wanted.endpoints.pop();
+        wanted.endpoints.remove(&last_task(&wanted, 200).key());
         assert!(node.run(|net| net.apply_node(&wanted)).unwrap().operations > 0);
         assert!(files() == written && tasks() == 2);
         // As an agent that has started anew, and whoever else reads the record.
@@ -201,15 +213,19 @@ fn others_know_of_services_that_were_written_down_alone() {
         let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 200));
         let record = || fs::read(node.net.paths().run_root.join("net/node.json")).unwrap();
         let apply = |wanted: &NodeIntent| assert!(node.run(|net| net.apply_node(wanted)).unwrap().failures.is_empty());
-        let later = wanted.services.split_off(wanted.services.len() - 4);
+        let mut take = |name: &str| {
+            let id = ServiceId::new(name).unwrap();
+            [INGRESS, APP].map(|on| wanted.services.remove(&(network(on), id.clone())).unwrap())
+        };
+        let [first, second] = ["s198", "s199"].map(&mut take);
         apply(&wanted);
         let written = record();
         // One goes, one gets its mark, one has another port, and one comes with a new mark.
-        wanted.services.drain(..2);
-        wanted.services.extend_from_slice(&later[..2]);
+        wanted.services.retain(|service| service.name != "s0");
+        wanted.services.extend(first);
         apply(&wanted);
-        Arc::make_mut(&mut wanted.services[0]).ports[0].published = 9999;
-        wanted.services.extend_from_slice(&later[2..]);
+        wanted.services.change(|it| it.name == "s1" && !it.ports.is_empty(), |it| it.ports[0].published = 9999);
+        wanted.services.extend(second);
         apply(&wanted);
         assert!(record() == written);
         let other = Net::open(node.net.paths().clone()).unwrap();
@@ -227,7 +243,7 @@ fn a_backend_that_meets_other_rules_than_were_made_brings_back_all() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 10));
-        wanted.services.iter_mut().map(Arc::make_mut).for_each(|service| service.balance = Balance::Source);
+        wanted.services.change(|_| true, |service| service.balance = Balance::Source);
         assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         inside(&node.net.paths().namespace("ingress_sbox"), "nft", &["flush", "ruleset"]);
         wanted.endpoints.retain(|endpoint| endpoint.address != Ipv4Addr::new(10, 0, 8, 3));

@@ -1,7 +1,5 @@
 //! Services whose idle connections have a time-out of their own.
 
-use std::sync::Arc;
-
 use super::common::{ask, ask_in, ask_patiently, inside, on_a_host};
 use super::{APP, TASKS, app, apply, connect, half_each, intent, leave_quietly, running, serve, spread};
 
@@ -18,7 +16,7 @@ fn idle_connections_of_a_service_have_its_time_out() {
         for seconds in [600, 90] {
             for node in &nodes {
                 let mut wanted = intent(&nodes, node, &TASKS);
-                wanted.services.iter_mut().map(Arc::make_mut).for_each(|service| service.idle_seconds = Some(seconds));
+                wanted.services.change(|_| true, |service| service.idle_seconds = Some(seconds));
                 let report = node.run(|net| net.apply_node(&wanted)).unwrap();
                 assert!(report.failures.is_empty(), "{report:?}");
                 assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);

@@ -70,7 +70,7 @@ fn a_node_says_where_the_mesh_is_not_entered_over_ipv6() {
         let node = &nodes[0];
         let mut wanted = intent(&nodes, node, &[]);
         // Nobody else is asked whether he answers.
-        wanted.endpoints.clear();
+        wanted.endpoints.retain(|_| false);
         let said = |wanted: &NodeIntent, filters_bridged: &str| {
             let findings = node.run(|net| {
                 filter_bridged(filters_bridged);

@@ -8,6 +8,7 @@ mod changes;
 mod checksums;
 #[path = "../common/mod.rs"]
 mod common;
+mod datagrams;
 mod guard;
 mod idle;
 mod ipv6;
@@ -19,7 +20,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use common::{
@@ -146,25 +146,25 @@ fn intent(nodes: &[Node; 2], node: &Node, tasks: &[Task]) -> NodeIntent {
         names: Vec::new(),
     };
     for other in nodes {
-        intent.endpoints.push(endpoint(INGRESS, ingress(2 + other.index as u8), other).into());
-        intent.endpoints.push(endpoint(APP, app(20 + other.index as u8), other).into());
+        intent.endpoints.insert(endpoint(INGRESS, ingress(2 + other.index as u8), other));
+        intent.endpoints.insert(endpoint(APP, app(20 + other.index as u8), other));
     }
     let web = ServiceId::new("web").unwrap();
     for task in tasks {
         let on = &nodes[task.node];
         for (id, address) in [(APP, app(task.app)), (INGRESS, ingress(task.ingress))] {
-            intent.endpoints.push(Arc::new(OverlayEndpoint {
+            intent.endpoints.insert(OverlayEndpoint {
                 service: Some(web.clone()),
                 serving: task.serving,
                 draining: !task.serving,
                 names: vec![format!("web.{}", task.number)],
                 ..endpoint(id, address, on)
-            }));
+            });
         }
     }
     let mut client = endpoint(APP, app(10), &nodes[1]);
     client.names.push("cli".to_owned());
-    intent.endpoints.push(client.into());
+    intent.endpoints.insert(client);
     let service = |id: &str, vip, ports| ServiceIntent {
         id: web.clone(),
         name: "web".to_owned(),
@@ -177,7 +177,7 @@ fn intent(nodes: &[Node; 2], node: &Node, tasks: &[Task]) -> NodeIntent {
     };
     let port =
         PublishedPort { host_ip: None, published: 8080, target: 80, protocol: PortProtocol::Tcp, masquerade: false };
-    intent.services = [service(APP, app(2), vec![]), service(INGRESS, ingress(5), vec![port])].map(Arc::new).into();
+    intent.services.extend([service(APP, app(2), vec![]), service(INGRESS, ingress(5), vec![port])]);
     intent
 }
 
@@ -308,8 +308,9 @@ fn a_port_of_the_mesh_is_at_the_address_that_was_asked_for() {
         let _servers = serve(&tasks);
         for node in &nodes {
             let mut wanted = intent(&nodes, node, &TASKS);
-            let ports = wanted.services.iter_mut().map(Arc::make_mut).flat_map(|service| &mut service.ports);
-            ports.for_each(|port| port.host_ip = Some(Ipv4Addr::LOCALHOST.into()));
+            wanted
+                .services
+                .change(|it| !it.ports.is_empty(), |it| it.ports[0].host_ip = Some(Ipv4Addr::LOCALHOST.into()));
             let report = node.run(|net| net.apply_node(&wanted)).unwrap();
             assert!(report.failures.is_empty(), "{report:?}");
         }
@@ -331,7 +332,7 @@ fn a_client_keeps_its_task_where_that_is_wanted() {
         let answers = |balance| {
             for node in &nodes {
                 let mut wanted = intent(&nodes, node, &TASKS);
-                wanted.services.iter_mut().map(Arc::make_mut).for_each(|service| service.balance = balance);
+                wanted.services.change(|_| true, |service| service.balance = balance);
                 let report = node.run(|net| net.apply_node(&wanted)).unwrap();
                 assert!(report.failures.is_empty(), "{report:?}");
             }
@@ -367,7 +368,8 @@ fn users_see_the_balancer(node: &Node) {
     match node.net.load_balancer() {
         Backend::Nftables => {
             // Its own node's task is reached from the host.
-            assert!(rules.contains("dnat to numgen inc mod 1 map { 0 : 10.0.0.8 }"), "{rules}");
+            assert!(rules.contains("elements = { 0x01010000 : 10.0.0.8 }"), "{rules}");
+            assert!(rules.contains("ct mark set numgen inc mod 1 offset 16842752"), "{rules}");
             assert!(rules.contains(". 8080 : goto service-101"), "{rules}");
         }
         Backend::Ipvs => {
@@ -506,7 +508,7 @@ fn a_task_keeps_its_ports_while_its_service_is_updated() {
         ask_patiently(None, nodes[0].address, 8080);
         for node in &nodes {
             let mut wanted = intent(&nodes, node, &TASKS);
-            Arc::make_mut(&mut wanted.services[1]).ports[0].target = 81;
+            wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports[0].target = 81);
             assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         }
         assert_eq!(spread(6, || ask(nodes[0].address, 8080).unwrap()), half_each(6));
@@ -537,7 +539,7 @@ fn a_sender_over_udp_reaches_a_port_that_the_mesh_publishes_meanwhile() {
         let sandbox = nodes[0].run(|net| net.connect(&wanted)).unwrap();
         for node in &nodes {
             let mut wanted = intent(&nodes, node, &[task]);
-            Arc::make_mut(&mut wanted.services[1]).ports = vec![port.clone()];
+            wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = vec![port.clone()]);
             assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         }
         let server =
@@ -586,7 +588,7 @@ fn host_mode_ports_lead_over_the_gateway_bridge() {
         assert_eq!(failure, "Bind for 0.0.0.0:8080 failed: port is already allocated (by service web)");
         // A port of a container that a service asks for later stays the container's, and that is told.
         let mut later = intent(&nodes, &nodes[0], &[]);
-        Arc::make_mut(&mut later.services[1]).ports[0].published = 8090;
+        later.services.change(|it| it.network == network(INGRESS), |it| it.ports[0].published = 8090);
         let report = nodes[0].run(|net| net.apply_node(&later)).unwrap();
         let taken: Vec<_> = report.displaced.iter().map(|port| (port.port, &*port.service, &*port.container)).collect();
         assert_eq!(taken, [(8090, "web", "hostp")]);
@@ -706,7 +708,7 @@ fn clients_keep_their_addresses_through_the_mesh() {
         assert_eq!(BTreeSet::from(from_itself), BTreeSet::from(["10.0.0.2".to_owned(), "172.18.0.1".to_owned()]));
         for node in &nodes {
             let mut masked = intent(&nodes, node, &TASKS);
-            Arc::make_mut(&mut masked.services[1]).ports[0].masquerade = true;
+            masked.services.change(|it| it.network == network(INGRESS), |it| it.ports[0].masquerade = true);
             assert!(node.run(|net| net.apply_node(&masked)).unwrap().failures.is_empty());
         }
         assert_eq!(client(&ask(far.address, 8080).unwrap()), "10.0.0.3");

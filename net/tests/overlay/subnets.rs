@@ -1,7 +1,8 @@
 //! A network with several subnets.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
+
+use skep_net::OverlayEndpoint;
 
 use super::common::{Listener, Server, ask_in, ask_patiently, inside, on_a_host, send};
 use super::{APP, Node, TASKS, app, connect, half_each, intent, leave_quietly, network, spread, wire};
@@ -19,16 +20,10 @@ fn all_subnets_of_a_network_reach_each_other() {
             let mut wanted = intent(&nodes, node, &TASKS);
             wanted.networks[1].more_subnets = vec!["10.20.0.1/24".parse().unwrap()];
             wanted.networks[1].lb_address = Some([app(20), further(21)][node.index]);
-            Arc::make_mut(&mut wanted.services[0]).vip = Some(further(2));
-            for endpoint in wanted
-                .endpoints
-                .iter_mut()
-                .filter(|endpoint| endpoint.network == network(APP))
-                .map(std::sync::Arc::make_mut)
-            {
-                if let last @ (5 | 21) = endpoint.address.octets()[3] {
-                    endpoint.address = further(last);
-                }
+            wanted.services.change(|it| it.network == network(APP), |it| it.vip = Some(further(2)));
+            for last in [5, 21] {
+                let moved = wanted.endpoints.remove(&(network(APP), app(last)));
+                wanted.endpoints.extend(moved.map(|it| OverlayEndpoint { address: further(last), ..(*it).clone() }));
             }
             wanted
         };

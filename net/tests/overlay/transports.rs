@@ -1,14 +1,15 @@
 //! The mesh and virtual addresses over other transports than TCP.
 
 use std::net::{Ipv4Addr, UdpSocket};
-use std::sync::Arc;
 use std::time::Duration;
 
 use skep_net::{Backend, Net, PortProtocol, PublishedPort, in_namespace};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::common::on_a_host;
-use super::{APP, INGRESS, TASKS, app, apply, connect, ingress, intent, leave_quietly, running, sandbox, wire};
+use super::{
+    APP, INGRESS, TASKS, app, apply, connect, ingress, intent, leave_quietly, network, running, sandbox, wire,
+};
 
 const SCTP: i32 = 132;
 
@@ -37,7 +38,7 @@ fn sctp_is_led_through_the_mesh() {
         let sandbox = nodes[0].run(|net| net.connect(&wanted)).unwrap();
         for node in &nodes {
             let mut wanted = intent(&nodes, node, &[task]);
-            Arc::make_mut(&mut wanted.services[1]).ports = vec![port.clone()];
+            wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = vec![port.clone()]);
             assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         }
         let raw = || UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(SCTP))).unwrap());

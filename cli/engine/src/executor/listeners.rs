@@ -2,7 +2,6 @@
 //! know.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use skep_cluster::model::ListenedPort;
 use skep_common::sockets::{is_listened_on, listened_ports};
@@ -48,8 +47,8 @@ pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Por
 
 fn leave_out(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
     let is_left = |port: &PublishedPort| listened.contains(&(port.protocol, port.published));
-    for service in intent.services.iter_mut().filter(|service| service.ports.iter().any(is_left)) {
-        Arc::make_mut(service).ports.retain(|port| !is_left(port));
+    if !listened.is_empty() {
+        intent.services.change(|it| it.ports.iter().any(is_left), |it| it.ports.retain(|port| !is_left(port)));
     }
 }
 
@@ -122,7 +121,7 @@ mod tests {
             masquerade: false,
         };
         let mut intent = NodeIntent::new("n", Ipv4Addr::LOCALHOST);
-        intent.services.push(Arc::new(ServiceIntent {
+        intent.services.insert(ServiceIntent {
             id: ServiceId::new("web").unwrap(),
             name: "web".to_owned(),
             aliases: Vec::new(),
@@ -131,8 +130,8 @@ mod tests {
             balance: Balance::default(),
             idle_seconds: None,
             ports: vec![port(22), port(8080)],
-        }));
+        });
         leave_out(&mut intent, &[(PortProtocol::Tcp, 22), (PortProtocol::Udp, 8080)].into());
-        assert_eq!(intent.services[0].ports, [port(8080)]);
+        assert_eq!(intent.services.iter().next().unwrap().ports, [port(8080)]);
     }
 }

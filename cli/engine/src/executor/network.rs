@@ -1,18 +1,16 @@
 //! From what the managers assign to this node to `net`'s intent.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use itertools::Itertools;
 use skep_cluster::executor::{Configured, ExecutorError, NodeNetwork};
 use skep_cluster::model::{self, AssignedNetwork, NetworkEndpoint, NetworkKey, NetworkReport, NetworkService};
+use skep_common::keyed::{Keyed, KeyedSet};
 use skep_net::{
-    Balance, Error, HostPort, Net, NetworkDriver, NetworkId, NetworkSpec, NodeIntent, NumberedSeal, OverlayEndpoint,
-    OverlayIntent, PublishedPort, Seal, SealedPeer, ServiceId, ServiceIntent,
+    Balance, Endpoints, Error, HostPort, Net, NetworkDriver, NetworkId, NetworkSpec, NodeIntent, NumberedSeal,
+    OverlayEndpoint, OverlayIntent, PublishedPort, Seal, SealedPeer, ServiceId, ServiceIntent,
 };
 
 use super::{Assigned, Machine, Networks, listeners, of_net};
@@ -188,56 +186,48 @@ fn intent(
     Ok((intent, refused))
 }
 
-/// What was assigned last, each with what it is to `net`, if anything.
-type Readings<A, T> = Vec<(Arc<A>, Option<Arc<T>>)>;
-
-/// Who was on the networks the last time: of thousands, few are others the next.
+/// Who was on the networks the last time, as assigned and as read: of thousands, few are others the next.
 #[derive(Default)]
 pub(super) struct Residents {
-    endpoints: Readings<NetworkEndpoint, OverlayEndpoint>,
-    services: Readings<NetworkService, ServiceIntent>,
+    endpoints: (KeyedSet<NetworkEndpoint>, Endpoints),
+    services: (KeyedSet<NetworkService>, KeyedSet<ServiceIntent>),
 }
 
 impl Residents {
-    fn endpoints(&mut self, network: &NodeNetwork) -> Vec<Arc<OverlayEndpoint>> {
-        let read = |endpoint: &NetworkEndpoint| {
-            // This node's balancers come with their networks.
-            if endpoint.node_id == network.node_id && endpoint.task_id.is_empty() && endpoint.names.is_empty() {
-                return None;
+    fn endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
+        let ((known, read), assigned) = (&mut self.endpoints, &network.tables.endpoints);
+        // This node's balancers come with their networks.
+        let is_own =
+            |it: &NetworkEndpoint| it.node_id == network.node_id && it.task_id.is_empty() && it.names.is_empty();
+        for (old, new) in assigned.since(known) {
+            if let Some(old) = old.and_then(|old| overlay_endpoint(old).ok()) {
+                read.remove(&old.key());
             }
-            let read = overlay_endpoint(endpoint);
-            read.inspect_err(|error| tracing::error!(address = endpoint.address, %error, "endpoint left out")).ok()
-        };
-        follow(&mut self.endpoints, &network.tables.endpoints, |it| (&it.network_id, &it.address), read)
+            match new.filter(|new| !is_own(new)).map(|new| (overlay_endpoint(new), &new.address)) {
+                Some((Ok(new), _)) => read.insert(new),
+                Some((Err(error), address)) => tracing::error!(address, %error, "endpoint left out"),
+                None => {}
+            }
+        }
+        known.clone_from(assigned);
+        read.clone()
     }
 
-    fn services(&mut self, network: &NodeNetwork) -> Vec<Arc<ServiceIntent>> {
-        let read = |service: &NetworkService| {
-            let read = overlay_service(service);
-            read.inspect_err(|error| tracing::error!(service.id = %service.service_id, %error, "service left out")).ok()
-        };
-        follow(&mut self.services, &network.tables.services, |it| (&it.network_id, it.service_id.as_str()), read)
+    fn services(&mut self, network: &NodeNetwork) -> KeyedSet<ServiceIntent> {
+        let ((known, read), assigned) = (&mut self.services, &network.tables.services);
+        for (old, new) in assigned.since(known) {
+            if let Some(old) = old.and_then(|old| overlay_service(old).ok()) {
+                read.remove(&old.key());
+            }
+            match new.map(|new| (overlay_service(new), &new.service_id)) {
+                Some((Ok(new), _)) => _ = read.insert(new),
+                Some((Err(error), id)) => tracing::error!(service.id = %id, %error, "service left out"),
+                None => {}
+            }
+        }
+        known.clone_from(assigned);
+        read.clone()
     }
-}
-
-/// Reads what is assigned now, unless it is `known`: that is found again as long as it comes in the order of its keys.
-fn follow<A: PartialEq, T>(
-    known: &mut Readings<A, T>,
-    assigned: &[Arc<A>],
-    key: fn(&A) -> (&model::NetworkId, &str),
-    read: impl Fn(&A) -> Option<T>,
-) -> Vec<Arc<T>> {
-    let pairs =
-        std::mem::take(known).into_iter().merge_join_by(assigned, |(old, _), new| match Arc::ptr_eq(old, new) {
-            true => Ordering::Equal,
-            false => key(old).cmp(&key(new)),
-        });
-    known.reserve(assigned.len());
-    known.extend(pairs.filter_map(|pair| match pair.left_and_right() {
-        (Some(known), Some(new)) if known.0 == *new => Some(known),
-        (_, new) => new.map(|new| (Arc::clone(new), read(new).map(Arc::new))),
-    }));
-    known.iter().filter_map(|(_, read)| read.clone()).collect()
 }
 
 /// The other nodes on encrypted overlays, with the keys between them and this one. None, if the keys are not known now.
@@ -246,8 +236,7 @@ fn sealed_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<SealedPe
     let sending = keys.get(keys.len().saturating_sub(2))?;
     let seal = |key: &NetworkKey, from, to| NumberedSeal { number: key.number, seal: Seal(key.between(from, to)) };
     let encrypted = intent.networks.iter().filter(|network| network.encrypted);
-    let encrypted: BTreeSet<&NetworkId> = encrypted.map(|network| &network.id).collect();
-    let on_them = intent.endpoints.iter().filter(|endpoint| encrypted.contains(&endpoint.network));
+    let on_them = encrypted.flat_map(|network| intent.endpoints.on(&network.id));
     let nodes: BTreeSet<Ipv4Addr> = on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != own).collect();
     let peer = |node| SealedPeer {
         node,
@@ -344,6 +333,8 @@ fn overlay_service(service: &NetworkService) -> Result<ServiceIntent, ExecutorEr
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::sync::Arc;
+
     use skep_cluster::model::NetworkTables;
 
     use super::super::LACKED_MAX;
@@ -388,20 +379,20 @@ mod tests {
                     .into(),
                     ..AssignedNetwork::default()
                 }],
-                endpoints: vec![
+                endpoints: KeyedSet::from_iter([
                     endpoint("n1", "t1", "10.0.1.5/24"),
                     endpoint("n2", "t2", "10.0.1.6"),
                     endpoint("n1", "", "10.0.1.2"),
                     endpoint("n2", "", "10.0.1.4"),
-                ],
-                services: vec![Arc::new(NetworkService {
+                ]),
+                services: KeyedSet::from_iter([NetworkService {
                     network_id: "net1".into(),
                     service_id: "svc1".into(),
                     name: "web".to_owned(),
                     vip: "10.0.1.3/24".to_owned(),
                     idle_timeout_ns: 90 * NANOSECONDS,
                     ..NetworkService::default()
-                })],
+                }]),
             },
         };
         let (intent, refused) = intent(&network, &mut Residents::default()).unwrap();
@@ -415,9 +406,9 @@ mod tests {
         assert_eq!((intent.data_path_port, intent.untranslated), (4790, true));
         assert_eq!(intent.networks[0].mtu, Some(1400));
         assert_eq!(intent.endpoints.len(), 3, "the node's own balancer comes with the network");
-        assert!(!intent.endpoints[1].serving, "what is draining takes nothing new");
-        assert_eq!(intent.services[0].vip, Some(Ipv4Addr::new(10, 0, 1, 3)));
-        assert_eq!(intent.services[0].idle_seconds, Some(90));
+        assert!(!intent.endpoints.iter().next_back().unwrap().serving, "what is draining takes nothing new");
+        let service = intent.services.iter().next().unwrap();
+        assert_eq!((service.vip, service.idle_seconds), (Some(Ipv4Addr::new(10, 0, 1, 3)), Some(90)));
         assert_eq!(intent.networks[0].more_subnets, ["10.0.2.1/24".parse().unwrap()]);
     }
 
@@ -429,12 +420,13 @@ mod tests {
             Arc::new(NetworkEndpoint { network_id, address, node_addr, task_id, serving, ..NetworkEndpoint::default() })
         };
         let (mut network, mut known) = (NodeNetwork::default(), Residents::default());
-        network.tables.endpoints = [2, 4, 5, 6].map(|last| endpoint(last, false)).into();
+        network.tables.endpoints = [2, 4, 5, 6].into_iter().map(|last| endpoint(last, false)).collect();
         let before = known.endpoints(&network);
-        network.tables.endpoints.splice(..3, [endpoint(3, false), endpoint(5, true)]);
+        network.tables.endpoints.retain(|endpoint| endpoint.address.ends_with(['5', '6']));
+        network.tables.endpoints.extend([endpoint(3, false), endpoint(5, true)]);
         let after = known.endpoints(&network);
         assert_eq!(after, Residents::default().endpoints(&network));
-        assert!(Arc::ptr_eq(&before[3], &after[2]));
+        assert!(Arc::ptr_eq(before.iter().next_back().unwrap(), after.iter().next_back().unwrap()));
     }
 
     fn key(number: u32) -> NetworkKey {
@@ -457,10 +449,10 @@ mod tests {
             driver_options: options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
             ..AssignedNetwork::default()
         };
-        let endpoint = |node_addr: &str| {
+        let endpoint = |address: &str, node_addr: &str| {
             Arc::new(NetworkEndpoint {
                 network_id: "good".into(),
-                address: "10.0.1.5".to_owned(),
+                address: address.to_owned(),
                 node_addr: node_addr.to_owned(),
                 task_id: "t".into(),
                 ..NetworkEndpoint::default()
@@ -475,7 +467,7 @@ mod tests {
                     overlay("odd", &[(MTU_OPTION, "x")]),
                     overlay("secret", &[("encrypted", "perhaps")]),
                 ],
-                endpoints: vec![endpoint("192.168.0.2"), endpoint("fd00::2")],
+                endpoints: KeyedSet::from_iter([endpoint("10.0.1.5", "192.168.0.2"), endpoint("10.0.1.6", "fd00::2")]),
                 ..NetworkTables::default()
             },
             ..NodeNetwork::default()

@@ -23,8 +23,8 @@ impl From<api::WorkerState> for NetworkTables {
             underlay_mtu: given.underlay_mtu,
             untranslated: given.untranslated,
             networks: given.networks.into_iter().map(Into::into).collect(),
-            endpoints: given.endpoints.into_iter().map(|endpoint| Arc::new(endpoint.into())).collect(),
-            services: given.services.into_iter().map(|service| Arc::new(service.into())).collect(),
+            endpoints: given.endpoints.into_iter().map(NetworkEndpoint::from).collect(),
+            services: given.services.into_iter().map(NetworkService::from).collect(),
         }
     }
 }
@@ -37,8 +37,8 @@ impl From<NetworkTables> for api::WorkerState {
             underlay_mtu: given.underlay_mtu,
             untranslated: given.untranslated,
             networks: given.networks.into_iter().map(Into::into).collect(),
-            endpoints: given.endpoints.into_iter().map(|endpoint| Arc::unwrap_or_clone(endpoint).into()).collect(),
-            services: given.services.into_iter().map(|service| Arc::unwrap_or_clone(service).into()).collect(),
+            endpoints: given.endpoints.iter().map(|endpoint| NetworkEndpoint::clone(endpoint).into()).collect(),
+            services: given.services.iter().map(|service| NetworkService::clone(service).into()).collect(),
         }
     }
 }

@@ -1,0 +1,130 @@
+//! Where a connected container's ports lead, and the connections that go on to be led where they did before.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use skep_common::PortProtocol;
+use skep_common::files::load;
+
+use super::Net;
+use crate::diff::{self, Op};
+use crate::error::{Error, Result};
+use crate::ids::{NetworkId, SandboxId};
+use crate::intent::{DnsPorts, PublishedPort};
+use crate::linux::Linux;
+use crate::model::{Family, Place, Plan, Scope};
+use crate::netlink::route;
+use crate::nft::conntrack::Connection;
+use crate::state::{SandboxRecord, State};
+use crate::{apply, files, names, plan, ports};
+
+impl Net {
+    /// Leads the container's 127.0.0.11:53 to these ports on 127.0.0.11 in its own namespace.
+    ///
+    /// # Errors
+    /// [`Error::SandboxNotFound`], or the kernel refuses.
+    pub fn redirect_dns(&self, id: &SandboxId, ports: DnsPorts) -> Result<()> {
+        let _lock = self.paths.hold()?;
+        let mut record = self.record(id)?;
+        record.intent.dns = Some(ports);
+        Arc::make_mut(&mut record.sandbox).dns = Some(ports);
+        self.set_own_rules(&record, &mut Linux::new(&self.paths))
+    }
+
+    /// Leads other published ports of the routing mesh to a container by its leg on `network`. Connections go on; senders over
+    /// UDP are led anew.
+    ///
+    /// # Errors
+    /// [`Error::SandboxNotFound`], or the kernel refuses.
+    pub fn publish(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
+        self.at_home(|| {
+            let (lock, mut linux) = (self.paths.hold()?, Linux::new(&self.paths));
+            let before = self.record(id)?;
+            let mut record = before.clone();
+            for leg in record.intent.endpoints.iter_mut().filter(|leg| leg.network.id() == network) {
+                leg.published = ports.to_vec();
+            }
+            self.set_own_rules(&record, &mut linux)?;
+            // The host leads to tasks of its own without the balancer.
+            let (state, mut desired) = (self.state()?, Plan::default());
+            let known = self.known(&state, Some(&before), &record);
+            let observed = self.observe(&state, &known, &mut desired, Scope::new(), &mut linux)?;
+            desired.places.retain(|place, _| observed.places.contains_key(place));
+            apply::up(&mut linux, &diff::diff(&observed, &desired))?;
+            drop(lock);
+            forget_misled(&before, &record, &mut linux);
+            Ok(())
+        })
+    }
+
+    fn record(&self, id: &SandboxId) -> Result<SandboxRecord> {
+        load(&self.paths.sandbox(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
+    }
+
+    /// Stores a record, and sets the rules in its container's namespace by it.
+    fn set_own_rules(&self, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
+        files::store_volatile(&self.paths.sandbox(&record.intent.id), record)?;
+        // Other containers have no part in them.
+        let state = State { node: self.node()?, ..State::default() };
+        let place = Place::Named(names::sandbox_namespace(&record.intent.id));
+        let ipv4 = plan::sandbox_firewall(&state, record).and_then(|firewall| firewall.ruleset).unwrap_or_default();
+        let ipv6 = plan::sandbox_firewall_ipv6(&state, record).and_then(|firewall| firewall.ruleset);
+        let set = |ruleset| Op::SetFirewall { place: place.clone(), ruleset, before: None };
+        let ops: Vec<Op> = std::iter::once(ipv4).chain(ipv6).map(set).collect();
+        apply::up(linux, &ops)
+    }
+}
+
+/// Senders over UDP whom the host, or the container's own rules, lead by a port that it had `before` and has no more.
+fn forget_misled(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
+    let ways = |record: &SandboxRecord| -> BTreeSet<(u16, u16)> {
+        let published = record.intent.endpoints.iter().flat_map(|leg| &leg.published);
+        published.filter(|port| port.protocol == PortProtocol::Udp).map(|port| (port.published, port.target)).collect()
+    };
+    let closed = &ways(before) - &ways(record);
+    if closed.is_empty() {
+        return;
+    }
+    let own: BTreeSet<IpAddr> = record.sandbox.endpoints.iter().flat_map(|leg| leg.addresses()).collect();
+    let is_misled = |connection: &Connection| {
+        connection.is_udp()
+            && own.contains(&connection.answered_by)
+            && closed.contains(&(connection.destination_port, connection.answered_at_port))
+    };
+    linux.forget(&Place::Named(names::sandbox_namespace(&record.intent.id)), is_misled);
+    linux.forget(&Place::Host, is_misled);
+}
+
+/// Who sends to a port over UDP without a pause goes on to be unanswered, unless what he sends is seen
+/// as new after the port was published.
+pub(crate) fn forget_untranslated(ports: &[u16], linux: &mut Linux) {
+    if ports.is_empty() {
+        return;
+    }
+    // What leaves this machine for a server with the same port, DNS say, is not meant.
+    let mut own = BTreeSet::new();
+    for family in Family::ALL {
+        let found = linux.route(&Place::Host).ok().and_then(|socket| route::addresses(socket, family).ok());
+        own.extend(found.into_iter().flatten().map(|(_, address)| address.addr()));
+    }
+    linux.forget(&Place::Host, |connection| {
+        connection.is_udp()
+            && !connection.is_led_on()
+            && ports.contains(&connection.destination_port)
+            && own.contains(&connection.destination)
+    });
+}
+
+/// The next container to have the address would get what was meant for this one.
+pub(super) fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
+    if record.sandbox.ports.is_empty() && record.intent.endpoints.iter().all(|leg| leg.published.is_empty()) {
+        return;
+    }
+    let ipv4 = ports::published_address(&record.sandbox);
+    let ipv6 = ports::published_ipv6_address(&record.sandbox.endpoints);
+    let own = [ipv4.map(IpAddr::from), ipv6.map(IpAddr::from)];
+    linux.forget_of(&Place::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
+        own.contains(&Some(connection.answered_by))
+    });
+}

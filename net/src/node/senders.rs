@@ -1,0 +1,79 @@
+//! Senders over UDP who are not led where they should be. The kernel leads each datagram as it led the first from that port, for as
+//! long as they keep coming: also to nobody, where a service had no task then, and to a service that has the port no more.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use skep_common::PortProtocol;
+
+use crate::intent::{NodeIntent, OverlayIntent, ServiceIntent};
+use crate::linux::Linux;
+use crate::model::Place;
+use crate::nft::conntrack::Connection;
+use crate::plan;
+use crate::state::{NodeRecord, State};
+
+/// The ports that a service publishes over UDP.
+fn ports(service: &ServiceIntent) -> impl Iterator<Item = u16> {
+    service.ports.iter().filter(|port| port.protocol == PortProtocol::Udp).map(|port| port.published)
+}
+
+/// Whether an intent has a task for a service's senders.
+fn is_served(intent: &NodeIntent, service: &ServiceIntent) -> bool {
+    intent.service(&service.network, &service.id).is_some()
+        && intent.endpoints.of(&service.network, Some(&service.id)).any(|task| task.serving)
+}
+
+/// Where a change may leave senders misled. The intents need not have more than the services that it concerns.
+pub(super) fn misleading(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<Place> {
+    let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<u16> {
+        intent.service(&service.network, &service.id).into_iter().flat_map(|service| ports(service)).collect()
+    };
+    let mut places = BTreeSet::new();
+    for service in before.services.iter().chain(after.services.iter()) {
+        let Some(network) = after.networks.iter().find(|network| network.id == service.network) else { continue };
+        let (had, has) = (published(before, service), published(after, service));
+        let takes_any = !network.ingress || !has.is_empty();
+        if had != has || takes_any && is_served(after, service) && !is_served(before, service) {
+            places.insert(plan::balancer_place(network));
+        }
+        if !had.is_subset(&has) {
+            places.insert(Place::Host);
+        }
+    }
+    places
+}
+
+/// Has the kernel see them as new, in these places.
+pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>, linux: &mut Linux) {
+    let mesh = [node.ingress_gateway_address.map(IpAddr::from), state.mesh_ipv6_address().map(IpAddr::from)];
+    for network in node.intent.networks.iter().filter(|network| network.lb_address.is_some()) {
+        let place = plan::balancer_place(network);
+        if places.contains(&place) {
+            linux.forget(&place, |connection| {
+                let is_by_port = mesh.contains(&Some(connection.destination));
+                connection.is_udp()
+                    && match connection.is_led_on() {
+                        true => is_by_port && !is_published(&node.intent, network, connection),
+                        false => !connection.is_answered,
+                    }
+            });
+        }
+    }
+    if places.contains(&Place::Host) && node.ingress_gateway_address.is_some() {
+        let published: BTreeSet<u16> = node.intent.services.iter().flat_map(|service| ports(service)).collect();
+        linux.forget(&Place::Host, |connection| {
+            connection.is_udp()
+                && connection.is_led_on()
+                && mesh.contains(&Some(connection.answered_by))
+                && !published.contains(&connection.destination_port)
+        });
+    }
+}
+
+/// Whether the backend of a connection is of a service that publishes the port by which it came.
+fn is_published(intent: &NodeIntent, network: &OverlayIntent, connection: &Connection) -> bool {
+    let backend = network.ipv4_of(connection.answered_by).and_then(|it| intent.endpoint(&network.id, it));
+    let service = backend.and_then(|backend| intent.service(&network.id, backend.service.as_ref()?));
+    service.is_some_and(|service| ports(service).any(|port| port == connection.destination_port))
+}
