@@ -3,6 +3,7 @@
 use std::fmt;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
@@ -320,6 +321,15 @@ pub fn run(command: &mut Command) -> Result<Finished> {
 pub fn tool(words: &[&str]) -> Result<String> {
     let (program, arguments) = words.split_first().context("an empty command")?;
     run(Command::new(program).args(arguments))?.success()
+}
+
+/// Has a server refuse connections from now on. Closing it does not while a program that another test is starting has its socket,
+/// too, which is until that is executed.
+///
+/// # Errors
+/// It is no socket.
+pub fn stop_listening(listener: impl AsRawFd) -> nix::Result<()> {
+    nix::sys::socket::shutdown(listener.as_raw_fd(), nix::sys::socket::Shutdown::Both)
 }
 
 #[cfg(test)]

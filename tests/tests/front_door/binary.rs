@@ -92,7 +92,8 @@ fn one(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
         }
         [licence, rest @ ..] => {
             *words = rest;
-            allowed.contains(*licence)
+            // "Or a later version" leaves the choice of this one.
+            allowed.contains(licence.trim_end_matches('+'))
         }
         [] => false,
     }
@@ -101,12 +102,20 @@ fn one(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
 #[test]
 fn licence_expressions_are_understood() {
     let allowed = ["MIT", "Apache-2.0", "Apache-2.0 WITH LLVM-exception", "ISC"].map(ToOwned::to_owned).into();
-    for fit in ["MIT", "GPL-3.0 OR MIT", "MIT/GPL-2.0", "(GPL-2.0 OR MIT) AND ISC", "Apache-2.0 WITH LLVM-exception"] {
+    for fit in [
+        "MIT",
+        "Apache-2.0+",
+        "GPL-3.0 OR MIT",
+        "MIT/GPL-2.0",
+        "(GPL-2.0 OR MIT) AND ISC",
+        "Apache-2.0 WITH LLVM-exception",
+    ] {
         assert!(fits(fit, &allowed), "{fit}");
     }
     for unfit in [
         "",
         "GPL-3.0",
+        "GPL-2.0+",
         "MIT AND GPL-3.0",
         "AGPL-3.0-only",
         "SSPL-1.0",

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
-use std::net::{TcpListener, UdpSocket};
+use std::net::{Shutdown, TcpListener, UdpSocket};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -11,6 +11,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_tests::lab::words;
+use skep_tests::program::stop_listening;
 use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, sweep, wait_until};
 
@@ -136,7 +137,8 @@ fn syslog_gets_what_is_said_and_what_was_said_without_it() {
     let options = [&address, "syslog-format=rfc5424", "syslog-facility=local0", "tag={{.Name}}/{{.ImageName}}"];
     let script = "echo one; echo two >&2; until [ -e /go ]; do sleep 0.1; done; echo three; sleep 1000";
     run(node, "syslog", &options, &["-d", "--name", "speaker"], script).ok();
-    let mut lines = BufReader::new(listener.accept().unwrap().0).lines();
+    let connection = listener.accept().unwrap().0;
+    let mut lines = BufReader::new(&connection).lines();
     let mut next = |priority: &str, text: &str| {
         let line = lines.next().unwrap().unwrap();
         assert!(line.starts_with(&format!("<{priority}>1 2")) && line.ends_with(&format!(" - {text}")), "{line}");
@@ -144,7 +146,9 @@ fn syslog_gets_what_is_said_and_what_was_said_without_it() {
     };
     next("134", "one");
     next("131", "two");
-    drop((lines, listener));
+    stop_listening(listener).unwrap();
+    connection.shutdown(Shutdown::Both).unwrap();
+    drop(connection);
     node.skep(&["exec", "speaker", "touch", "/go"]).ok();
     // What `logs` shows does not wait for the server.
     wait_until(PATIENCE, "the third line", || {
@@ -152,10 +156,11 @@ fn syslog_gets_what_is_said_and_what_was_said_without_it() {
         (said == "one\nthree\n").then_some(()).ok_or(said)
     });
     let (listener, _) = listen(node, port);
-    let mut lines = BufReader::new(listener.accept().unwrap().0).lines();
+    let connection = listener.accept().unwrap().0;
+    let mut lines = BufReader::new(&connection).lines();
     assert!(lines.next().unwrap().unwrap().ends_with(" - three"));
     node.skep(&["rm", "-f", "speaker"]).ok();
-    drop((lines, listener));
+    stop_listening(listener).unwrap();
 
     let refused = run(node, "syslog", &[&address], &["--rm"], "true");
     refused.fails_saying(125, &["failed to initialize logging driver: dial tcp 127.0.0.1"]);

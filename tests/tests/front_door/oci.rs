@@ -460,7 +460,7 @@ fn system_calls_are_left_to_the_agent_that_a_bundle_names() {
     assert!(told["state"]["pid"] == state["pid"] && told["pid"] != state["pid"], "{told}");
 
     // Without the agent a process that may not even close a file cannot end by itself.
-    drop(listener);
+    skep_tests::program::stop_listening(listener).unwrap();
     let path = bench.path("state/one/state.json");
     let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     record["specification"]["linux"]["seccomp"]["syscalls"][0]["names"] = json!(["close"]);
