@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use futures::StreamExt;
@@ -42,6 +43,11 @@ use crate::parent::Sharing;
 
 /// NUD_NOARP and NUD_PERMANENT together, as static forwarding entries have them.
 const STATIC_FORWARDING: u16 = 0x40 | 0x80;
+
+/// From which ports a tunnel sends, by a hash of each flow (RFC 7348, 5): enough to spread flows over queues and paths. Both nodes track
+/// each port as a connection, so that with the kernel's own 28,000 a few busy peers fill their tables. Not to track them would fail
+/// where a firewall lets only new connections in.
+const TUNNEL_PORTS: Range<u16> = 49152..49280;
 
 /// A routing socket. It belongs for ever to the namespace it was opened in, and may be used from any thread
 /// that does not run an event loop itself.
@@ -339,6 +345,7 @@ pub(crate) fn add_link(
         NewLink::Vxlan { vni, port, local, namespace } => {
             let link = shaped(LinkVxlan::new(name, *vni), mac, mtu)
                 .port(*port)
+                .port_range(TUNNEL_PORTS.start, TUNNEL_PORTS.end)
                 .learning(false)
                 .proxy(true)
                 .l2miss(true)
