@@ -17,9 +17,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use redirects::forget_translated;
-pub(crate) use redirects::forget_untranslated;
-use skep_common::PortProtocol;
+use redirects::{forget_left, forget_translated, over_udp};
+pub(crate) use redirects::{forget_overlooked, forget_untranslated};
 use skep_common::files::{Cache, FileError, load, remove_replaced};
 
 use crate::diff::{self, Op};
@@ -478,14 +477,18 @@ impl Net {
         desired.places.retain(|place, _| !is_overlay(place) || observed.places.contains_key(place));
         apply::up(linux, &diff::diff(&observed, &desired))?;
         neighbours::announce(state, record, previous, linux);
+        if let Some(previous) = previous {
+            forget_left(previous, record, linux);
+        }
         if state.alone || matches!(shared, Shared::Amended) {
             return Ok(());
         }
         self.let_through(state, linux);
         self.mend(state, linux);
-        let udp = record.sandbox.ports.iter().filter(|port| port.protocol == PortProtocol::Udp);
-        let ports: Vec<u16> = udp.map(|port| port.host_port).collect();
-        forget_untranslated(&ports, linux);
+        forget_untranslated(&over_udp([record]), linux);
+        if state.sandboxes.len() > 1 && has_no_rules(&observed) {
+            forget_overlooked(state, linux);
+        }
         Ok(())
     }
 
@@ -523,6 +526,9 @@ impl Net {
         netns::remove(&record.sandbox.namespace)?;
         if matches!(shared, Shared::Known(_)) {
             self.let_through(state, linux);
+            if has_no_rules(&observed) {
+                forget_overlooked(state, linux);
+            }
         }
         forget_translated(record, linux);
         Ok(remove_replaced(&self.paths.sandbox(&record.intent.id))?)
@@ -594,6 +600,11 @@ impl Net {
 /// Whether a container's share was added to the shared rules, or taken out. If not, they are not as they should be.
 fn amend(linux: &mut Linux, ops: &[Op]) -> bool {
     apply::up(linux, ops).inspect_err(|failure| tracing::debug!(%failure, "the shared rules are made whole")).is_ok()
+}
+
+/// Whether the host was seen without our table.
+fn has_no_rules(observed: &Plan) -> bool {
+    observed.places.get(&Place::Host).is_some_and(|host| host.firewall.is_none())
 }
 
 /// Namespaces that others share are only looked into, and stay.

@@ -34,7 +34,7 @@ use crate::intent::{NodeIntent, OverlayIntent};
 use crate::linux::Linux;
 use crate::model::{Layer, Place, Plan, Reach, Scope, Space};
 use crate::names::{BALANCER_PREFIX, INGRESS_SANDBOX, OVERLAY_PREFIX, sandbox_namespace, veth};
-use crate::net::Net;
+use crate::net::{Net, forget_overlooked};
 use crate::netns::outside_of_event_loops;
 use crate::parts::{self, Part, Parts};
 use crate::results::{NodeFailure, NodeReport};
@@ -303,6 +303,9 @@ impl Net {
         report.operations = ops.len();
         // At once: others than the agent repair, too, and would cut connections to backends that it has added meanwhile.
         Stale::new(state, None, |place| is_first || has_new_rules(&ops, place)).with_all_senders().forget(linux);
+        if has_new_rules(&ops, &Place::Host) {
+            forget_overlooked(state, linux);
+        }
         self.let_through(state, linux);
         Ok(Known::new(plan, unsettled))
     }
@@ -347,6 +350,23 @@ impl Net {
         }
         places.extend(touched.places);
         Ok(Known::new(Plan { places }, failing.into_iter().flatten().collect()))
+    }
+
+    /// Brings the balancers up to a `state` in which a container has other ports: they leave to the host the tasks that it leads to by
+    /// itself. The lock is held. What does not come about is left to the next look.
+    pub(crate) fn follow_containers(&self, state: State, linux: &mut Linux) {
+        let mut applied = self.applied();
+        let is_it =
+            |applied: &&mut Applied| applied.known.unsettled.is_empty() && state.node.as_ref() == Some(&applied.record);
+        let Some(applied) = applied.as_mut().filter(is_it) else { return };
+        let Some(mut ops) = Excerpt::of(&applied.state, &state).and_then(|excerpt| excerpt.operations()) else {
+            return;
+        };
+        applied.known.amend(&mut ops);
+        applied.state = state;
+        if let Err(failure) = apply::up(linux, &ops) {
+            tracing::debug!(%failure, "the balancers are not as they were known to be");
+        }
     }
 
     /// Whether this process is an agent, which looks at everything every few seconds.

@@ -8,6 +8,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use common::udp::{sender, socket_in, soon_echoes};
 use common::{
     Machine, Outside, Server, ask, ask_in, ask_patiently, connect_web, container, id, inside, on_a_host, published,
     run, until_links_are_gone,
@@ -529,6 +530,22 @@ fn a_sender_over_udp_reaches_a_port_published_meanwhile() {
         assert_eq!((&octets[..length], peer.ip()), (&b"late"[..], Ipv4Addr::new(192, 0, 2, 9).into()));
         server.send_to(b"answer", peer).unwrap();
         assert_eq!(client.recv(&mut octets).unwrap(), 6);
+    });
+}
+
+#[test]
+fn a_sender_over_udp_follows_a_container_to_its_other_network() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
+        machine.net.networks().create(&NetworkSpec { name: "other".to_owned(), ..NetworkSpec::default() }).unwrap();
+        let ports = vec![PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) }];
+        let on = |network| SandboxIntent { ports: ports.clone(), ..container(&machine, 1, network) };
+        let server = socket_in(&machine.net.connect(&on("bridge")).unwrap().namespace, 99);
+        let client = in_namespace(&outside.path, || sender(Ipv4Addr::new(192, 0, 2, 1), 9999)).unwrap();
+        assert!(soon_echoes(&client, &server));
+        machine.net.connect(&on("other")).unwrap();
+        assert!(soon_echoes(&client, &server));
     });
 }
 

@@ -1,4 +1,4 @@
-//! Firewalls that are no nftables chain of their own: they have to be asked, or their owner has.
+//! Firewalls that are no nftables chain of their own: they have to be asked, or their owner has. And those that take all rules away.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
 
@@ -8,8 +8,10 @@ use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use common::{Machine, container, on_a_host, run};
+use common::udp::{echoes, sender, socket_in, soon_echoes};
+use common::{Machine, Outside, container, on_a_host, published, run};
 use nix::mount::{MsFlags, mount};
+use skep_net::{PortMapping, PortProtocol, in_namespace};
 
 /// Stands for firewalld on the machine's bus: says yes to everything, and tells what it was asked for.
 fn start_bus() -> Receiver<String> {
@@ -84,4 +86,33 @@ fn what_iptables_legacy_keeps_back_is_told() {
         legacy("-P FORWARD ACCEPT");
         assert!(!is_told());
     });
+}
+
+#[test]
+fn who_began_to_send_over_udp_during_a_reload_is_translated_afterwards() {
+    let restorers: [fn(&Machine); 3] = [
+        |machine| machine.net.restore_rules(),
+        |machine| drop(machine.net.connect(&container(machine, 3, "bridge")).unwrap()),
+        |machine| machine.net.disconnect(&common::id(2)).unwrap(),
+    ];
+    for restore in restorers {
+        on_a_host(move || {
+            let machine = Machine::new();
+            let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
+            let mut intent = container(&machine, 1, "bridge");
+            intent.ports.push(PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) });
+            let own = machine.net.connect(&intent).unwrap().namespace;
+            machine.net.connect(&container(&machine, 2, "bridge")).unwrap();
+            let stateful = "chain input { type filter hook input priority 0; ct state established accept; }";
+            run("nft", &[&format!("flush ruleset; table inet filter {{ {stateful}; }}")]);
+            let sending = |from, to: [u8; 4], port| in_namespace(from, || sender(to, port)).unwrap();
+            let ways = [
+                (sending(&outside.path, [192, 0, 2, 1], 9999), socket_in(&own, 99)),
+                (sending(&own, [192, 0, 2, 9], 99), socket_in(&outside.path, 99)),
+            ];
+            assert_eq!(ways.each_ref().map(|(sender, server)| echoes(sender, server)), [false; 2]);
+            restore(&machine);
+            assert_eq!(ways.each_ref().map(|(sender, server)| soon_echoes(sender, server)), [true; 2]);
+        });
+    }
 }

@@ -16,6 +16,7 @@ use crate::linux::Linux;
 use crate::model::{Family, Place, Plan, Scope};
 use crate::netlink::route;
 use crate::nft::conntrack::Connection;
+use crate::results::Endpoint;
 use crate::state::{SandboxRecord, State};
 use crate::{apply, files, names, plan, ports};
 
@@ -52,6 +53,7 @@ impl Net {
             let observed = self.observe(&state, &known, &mut desired, Scope::new(), &mut linux)?;
             desired.places.retain(|place, _| observed.places.contains_key(place));
             apply::up(&mut linux, &diff::diff(&observed, &desired))?;
+            self.follow_containers(state, &mut linux);
             drop(lock);
             forget_misled(&before, &record, &mut linux);
             Ok(())
@@ -127,4 +129,39 @@ pub(super) fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
     linux.forget_of(&Place::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
         own.contains(&Some(connection.answered_by))
     });
+}
+
+/// The same of a container that has left the network by which its ports reached it.
+pub(super) fn forget_left(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
+    let stays = |old: &Endpoint| record.sandbox.endpoints.iter().any(|leg| leg.addresses().eq(old.addresses()));
+    let ipv4 = ports::published_address(&before.sandbox).map(IpAddr::from);
+    let ipv6 = ports::published_ipv6_address(&before.sandbox.endpoints).map(IpAddr::from);
+    let mut left = before.sandbox.endpoints.iter().filter(|leg| !stays(leg)).flat_map(|leg| leg.addresses());
+    if left.any(|address| [ipv4, ipv6].contains(&Some(address))) {
+        forget_translated(before, linux);
+    }
+}
+
+/// What was begun over UDP while the host had none of our rules, after a firewall's reload say, goes on untranslated for as long as it
+/// is sent: to containers' ports, and from containers to elsewhere.
+pub(crate) fn forget_overlooked(state: &State, linux: &mut Linux) {
+    let legs = state.records().flat_map(|record| &record.sandbox.endpoints).filter(|leg| leg.is_bridged());
+    let own: BTreeSet<IpAddr> = legs.flat_map(|leg| leg.addresses()).collect();
+    if own.is_empty() {
+        return;
+    }
+    forget_untranslated(&over_udp(state.records()), linux);
+    linux.forget(&Place::Host, |connection| {
+        connection.is_udp()
+            && !connection.is_answered
+            && connection.answered_to == connection.source
+            && own.contains(&connection.source)
+            && !own.contains(&connection.answered_by)
+    });
+}
+
+/// The machine's ports that these containers have over UDP.
+pub(super) fn over_udp<'a>(records: impl IntoIterator<Item = &'a SandboxRecord>) -> Vec<u16> {
+    let ports = records.into_iter().flat_map(|record| &record.sandbox.ports);
+    ports.filter(|port| port.protocol == PortProtocol::Udp).map(|port| port.host_port).collect()
 }

@@ -49,6 +49,10 @@ const HEADER: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Connection {
     pub(crate) protocol: u8,
+    /// Who has begun it.
+    pub(crate) source: IpAddr,
+    /// As whom he appears, after translation.
+    pub(crate) answered_to: IpAddr,
     /// Where it was addressed.
     pub(crate) destination: IpAddr,
     pub(crate) destination_port: u16,
@@ -60,11 +64,6 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Whether somebody sends over UDP who waits for no first answer: that would find no way back to him.
-    pub(crate) fn is_movable(&self) -> bool {
-        self.is_udp() && self.is_answered
-    }
-
     pub(crate) fn is_udp(&self) -> bool {
         self.protocol == PortProtocol::Udp.number()
     }
@@ -165,6 +164,8 @@ fn parse(attributes: Attributes<'_>) -> Option<Connection> {
     let protocol = original.get(CTA_TUPLE_PROTO)?.nested();
     Some(Connection {
         protocol: *protocol.get(CTA_PROTO_NUM)?.payload.first()?,
+        source: address(original, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        answered_to: address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
         destination: address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
         destination_port: port(original, CTA_PROTO_DST_PORT).unwrap_or(0),
         answered_by: address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
@@ -211,6 +212,8 @@ mod tests {
     fn a_connection_is_read_as_the_kernel_tells_it() {
         let expected = Connection {
             protocol: 6,
+            source: Ipv4Addr::new(10, 0, 0, 1).into(),
+            answered_to: Ipv4Addr::new(10, 0, 0, 1).into(),
             destination: Ipv4Addr::new(10, 0, 0, 2).into(),
             destination_port: 80,
             answered_by: Ipv4Addr::new(10, 0, 0, 7).into(),

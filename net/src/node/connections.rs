@@ -1,9 +1,11 @@
 //! Which connections the kernel is to forget once rules have changed. It follows from the present state alone; what has changed only says where to look.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
+use std::time::Duration;
 
 use skep_common::PortProtocol;
 
@@ -16,9 +18,14 @@ use crate::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
 use crate::linux::Linux;
 use crate::model::{Layer, Place};
 use crate::net::forget_untranslated;
+use crate::nft::conntrack::Connection;
 use crate::results::{Backend, Endpoint};
 use crate::state::{NodeRecord, State};
 use crate::{plan, ports};
+
+/// So long a backend that gets nothing new has for its first answer to a sender over UDP, which finds no way back once he is moved.
+/// Who has none by then is taken for one who gets none, as a sender of logs or metrics.
+const FIRST_ANSWER: Duration = Duration::from_millis(250);
 
 /// Whether rules for routed packets are changed in a place.
 pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
@@ -74,16 +81,40 @@ impl Stale {
     /// Has the kernel forget those that do.
     pub(super) fn forget(self, linux: &mut Linux) {
         let Some(node) = &self.state.node else { return };
-        forget_lost_backends(node, linux, self.lost.as_deref(), &self.changed);
+        let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&Place::Host);
+        let published = node.intent.services.iter().filter(|_| at_host).flat_map(|service| &service.ports);
+        let udp: Vec<u16> =
+            published.filter(|port| port.protocol == PortProtocol::Udp).map(|port| port.published).collect();
+        let pass = |is_last, linux: &mut Linux| {
+            let moving = Moving { is_last, has_spared: Cell::new(false) };
+            forget_lost_backends(node, linux, self.lost.as_deref(), &self.changed, &moving);
+            forget_senders(&self.state, node, &udp, &moving, linux);
+            moving.has_spared.get()
+        };
+        let has_spared = pass(false, linux);
         senders::forget(&self.state, node, &self.misleading, linux);
-        if node.ingress_gateway_address.is_some() && self.changed.contains(&Place::Host) {
-            // Senders to ports that the mesh publishes over UDP are seen as new.
-            let published = node.intent.services.iter().flat_map(|service| &service.ports);
-            let udp = published.filter(|port| port.protocol == PortProtocol::Udp);
-            let udp: Vec<u16> = udp.map(|port| port.published).collect();
-            forget_untranslated(&udp, linux);
-            forget_senders(&self.state, node, &udp, linux);
+        // Senders to ports that the mesh publishes over UDP are seen as new.
+        forget_untranslated(&udp, linux);
+        if has_spared {
+            thread::sleep(FIRST_ANSWER);
+            pass(true, linux);
         }
+    }
+}
+
+/// One pass over the connections of backends that get nothing new.
+struct Moving {
+    /// [`FIRST_ANSWER`] is over.
+    is_last: bool,
+    has_spared: Cell<bool>,
+}
+
+impl Moving {
+    /// Whether one of them goes on to another backend now.
+    fn takes(&self, connection: &Connection) -> bool {
+        let waits = connection.is_udp() && !connection.is_answered && !self.is_last;
+        self.has_spared.set(self.has_spared.get() || waits);
+        connection.is_udp() && !waits
     }
 }
 
@@ -182,7 +213,7 @@ fn may_have_stale(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEn
 
 /// Whom the host itself leads over UDP, by one of these ports, to a task of this node that gets nothing new: he goes on to
 /// another, as whoever comes by way of the balancer does.
-fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], linux: &mut Linux) {
+fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], moving: &Moving, linux: &mut Linux) {
     let Some(ingress) = node.ingress().filter(|_| !published.is_empty()) else { return };
     let serving = |address| node.intent.endpoint(&ingress.id, address).is_some_and(|endpoint| endpoint.serving);
     let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !serving(leg.address.addr());
@@ -195,9 +226,10 @@ fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], linux: &m
     let doors: BTreeSet<IpAddr> = doors.collect();
     if !doors.is_empty() {
         linux.forget(&Place::Host, |connection| {
-            connection.is_movable()
+            connection.is_led_on()
                 && published.contains(&connection.destination_port)
                 && doors.contains(&connection.answered_by)
+                && moving.takes(connection)
         });
     }
 }
@@ -210,6 +242,7 @@ fn forget_lost_backends(
     linux: &mut Linux,
     lost: Option<&[OverlayEndpoint]>,
     changed: &BTreeSet<Place>,
+    moving: &Moving,
 ) {
     if lost.is_some_and(<[_]>::is_empty) {
         return;
@@ -244,7 +277,7 @@ fn forget_lost_backends(
             connection.is_led_on()
                 && network.subnet_of(backend).is_some()
                 && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
-                && serves(backend).is_none_or(|serves| !serves && connection.is_movable())
+                && serves(backend).is_none_or(|serves| !serves && moving.takes(connection))
         });
     }
 }

@@ -1,21 +1,25 @@
 //! Senders over UDP who are not led where they should be. The kernel leads each datagram as it led the first from that port, for as
-//! long as they keep coming: also to nobody, where a service had no task then, and to a service that has the port no more.
+//! long as they keep coming: also to nobody, where a service had no task then, and to a service that has the port or the address no more.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use skep_common::PortProtocol;
 
-use crate::intent::{NodeIntent, OverlayIntent, ServiceIntent};
+use crate::intent::{NodeIntent, OverlayIntent, PublishedPort, ServiceIntent};
 use crate::linux::Linux;
 use crate::model::Place;
 use crate::nft::conntrack::Connection;
 use crate::plan;
+use crate::results::Endpoint;
 use crate::state::{NodeRecord, State};
 
+/// A port, and the one address of the machine at which it is.
+type Port = (u16, Option<IpAddr>);
+
 /// The ports that a service publishes over UDP.
-fn ports(service: &ServiceIntent) -> impl Iterator<Item = u16> {
-    service.ports.iter().filter(|port| port.protocol == PortProtocol::Udp).map(|port| port.published)
+fn ports(service: &ServiceIntent) -> impl Iterator<Item = Port> {
+    service.ports.iter().filter(|port| port.protocol == PortProtocol::Udp).map(|port| (port.published, port.host_ip))
 }
 
 /// Whether an intent has a task for a service's senders.
@@ -26,7 +30,7 @@ fn is_served(intent: &NodeIntent, service: &ServiceIntent) -> bool {
 
 /// Where a change may leave senders misled. The intents need not have more than the services that it concerns.
 pub(super) fn misleading(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<Place> {
-    let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<u16> {
+    let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<Port> {
         intent.service(&service.network, &service.id).into_iter().flat_map(|service| ports(service)).collect()
     };
     let mut places = BTreeSet::new();
@@ -34,7 +38,8 @@ pub(super) fn misleading(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<Pl
         let Some(network) = after.networks.iter().find(|network| network.id == service.network) else { continue };
         let (had, has) = (published(before, service), published(after, service));
         let takes_any = !network.ingress || !has.is_empty();
-        if had != has || takes_any && is_served(after, service) && !is_served(before, service) {
+        let moves = after.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
+        if had != has || moves || takes_any && is_served(after, service) && !is_served(before, service) {
             places.insert(plan::balancer_place(network));
         }
         if !had.is_subset(&has) {
@@ -54,26 +59,41 @@ pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>,
                 let is_by_port = mesh.contains(&Some(connection.destination));
                 connection.is_udp()
                     && match connection.is_led_on() {
-                        true => is_by_port && !is_published(&node.intent, network, connection),
+                        true => !is_meant(&node.intent, network, connection, is_by_port),
                         false => !connection.is_answered,
                     }
             });
         }
     }
     if places.contains(&Place::Host) && node.ingress_gateway_address.is_some() {
-        let published: BTreeSet<u16> = node.intent.services.iter().flat_map(|service| ports(service)).collect();
+        let published: BTreeSet<Port> = node.intent.services.iter().flat_map(|service| ports(service)).collect();
         linux.forget(&Place::Host, |connection| {
+            let is_at = |address| published.contains(&(connection.destination_port, address));
             connection.is_udp()
                 && connection.is_led_on()
-                && mesh.contains(&Some(connection.answered_by))
-                && !published.contains(&connection.destination_port)
+                && !(is_at(None) || is_at(Some(connection.destination)))
+                && (mesh.contains(&Some(connection.answered_by)) || is_near(state, connection))
         });
     }
 }
 
-/// Whether the backend of a connection is of a service that publishes the port by which it came.
-fn is_published(intent: &NodeIntent, network: &OverlayIntent, connection: &Connection) -> bool {
+/// Whether the host has led a connection to a task of its own by a port of the mesh.
+fn is_near(state: &State, connection: &Connection) -> bool {
+    let is_asked =
+        |port: &PublishedPort| port.protocol == PortProtocol::Udp && port.published == connection.destination_port;
+    let answers = |leg: &Endpoint| leg.addresses().any(|address| address == connection.answered_by);
+    state.records().any(|record| {
+        record.intent.endpoints.iter().flat_map(|leg| &leg.published).any(is_asked)
+            && record.sandbox.endpoints.iter().any(answers)
+    })
+}
+
+/// Whether the backend of a connection is of a service that has the port, or else the address, by which it came.
+fn is_meant(intent: &NodeIntent, network: &OverlayIntent, connection: &Connection, is_by_port: bool) -> bool {
     let backend = network.ipv4_of(connection.answered_by).and_then(|it| intent.endpoint(&network.id, it));
     let service = backend.and_then(|backend| intent.service(&network.id, backend.service.as_ref()?));
-    service.is_some_and(|service| ports(service).any(|port| port == connection.destination_port))
+    service.is_some_and(|service| match is_by_port {
+        true => ports(service).any(|(port, _)| port == connection.destination_port),
+        false => service.vip == network.ipv4_of(connection.destination),
+    })
 }

@@ -1,57 +1,17 @@
 //! Senders over UDP, who never begin anew: whatever changes, what they send from the same port goes where the intent says.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::path::Path;
-use std::time::Duration;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
-use skep_net::{PortProtocol, PublishedPort, Sandbox, ServiceId, ServiceIntent, in_namespace};
+use skep_net::{NodeIntent, PortProtocol, PublishedPort, Sandbox, ServiceId, ServiceIntent, in_namespace};
 
+use super::common::udp::{echoes, sender, socket_in, soon_echoes};
 use super::common::{Server, ask, ask_patiently, inside, on_a_host, run};
 use super::{
     APP, INGRESS, Node, TASKS, Task, app, apply, connect, ingress, intent, leave_quietly, network, running, wire,
 };
 
-/// So often a sender tries: connections are forgotten beside the change that makes them stale.
-const TRIES: usize = 100;
-
 fn udp(published: u16, target: u16) -> PublishedPort {
     PublishedPort { host_ip: None, published, target, protocol: PortProtocol::Udp, masquerade: false }
-}
-
-fn socket(port: u16) -> UdpSocket {
-    let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).unwrap();
-    socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    socket
-}
-
-fn socket_in(namespace: &Path, port: u16) -> UdpSocket {
-    in_namespace(namespace, || socket(port)).unwrap()
-}
-
-/// One that takes answers from nobody else.
-fn sender(to: impl Into<IpAddr>, port: u16) -> UdpSocket {
-    let sender = socket(0);
-    sender.connect((to.into(), port)).unwrap();
-    sender
-}
-
-/// Whether the server hears one more datagram, and the sender its answer.
-fn echoes(sender: &UdpSocket, server: &UdpSocket) -> bool {
-    let said = format!("{:?}", std::time::Instant::now());
-    let hear = |socket: &UdpSocket| loop {
-        let mut heard = [0; 128];
-        let (length, from) = socket.recv_from(&mut heard).ok()?;
-        if heard[..length] == *said.as_bytes() {
-            return Some(from);
-        }
-    };
-    // The refusal of an earlier one is told here.
-    (0..2).any(|_| sender.send(said.as_bytes()).is_ok())
-        && hear(server).is_some_and(|from| server.send_to(said.as_bytes(), from).is_ok() && hear(sender).is_some())
-}
-
-fn soon_echoes(sender: &UdpSocket, server: &UdpSocket) -> bool {
-    (0..TRIES).any(|_| echoes(sender, server))
 }
 
 /// Has the service and one task of it publish these ports, in the order that is the harder one for the host's rules.
@@ -73,6 +33,8 @@ fn who_appears_as_the_balancer_is_answered() {
         let server = socket_in(&tasks[0].namespace, 99);
         for published in [9999, 99] {
             publish(&nodes, TASKS[0], &tasks[0], &[udp(published, 99)]);
+            let from_inside = in_namespace(&tasks[1].namespace, || sender(nodes[1].address, published)).unwrap();
+            assert!(soon_echoes(&from_inside, &server), "from a container to its node's {published}");
             let local = nodes[1].run(|_| sender(Ipv4Addr::LOCALHOST, published));
             assert!(soon_echoes(&local, &server), "127.0.0.1:{published}");
             publish(&nodes, TASKS[0], &tasks[0], &[PublishedPort { masquerade: true, ..udp(published, 99) }]);
@@ -164,6 +126,126 @@ fn the_host_leads_to_a_tasks_new_port_at_once() {
         assert!(ask_patiently(None, nodes[0].address, 8080).starts_with("old "));
         publish(&nodes, TASKS[0], &task, &[PublishedPort { protocol: PortProtocol::Tcp, ..udp(8080, 81) }]);
         assert!(ask(nodes[0].address, 8080).unwrap().starts_with("new "));
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn the_flows_in_a_tunnel_are_spread_and_do_not_fill_the_nodes_tables() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let server = socket_in(&tasks[0].namespace, 99);
+        for port in 20_000..21_000 {
+            let sender = socket_in(&tasks[1].namespace, port);
+            sender.connect((app(TASKS[0].app), 99)).unwrap();
+            assert!(soon_echoes(&sender, &server));
+        }
+        for node in &nodes {
+            let tracked = node.run(|_| std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count")).unwrap();
+            assert!((200..300).contains(&tracked.trim().parse().unwrap()), "{tracked}");
+        }
+        leave_quietly(&nodes);
+    });
+}
+
+/// Has both nodes apply what the tasks are, with the mesh's ports, after a change of it.
+fn apply_with(nodes: &[Node; 2], tasks: &[Task], ports: &[PublishedPort], change: impl Fn(&mut NodeIntent)) {
+    for node in nodes {
+        let mut wanted = intent(nodes, node, tasks);
+        wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.to_vec());
+        change(&mut wanted);
+        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+    }
+}
+
+/// Has each task take these ports.
+fn open(nodes: &[Node; 2], tasks: &[Sandbox; 2], ports: &[PublishedPort]) {
+    for (node, task) in nodes.iter().zip(tasks) {
+        node.run(|net| net.publish(&task.id, &network(INGRESS), ports)).unwrap();
+    }
+}
+
+#[test]
+fn who_gets_no_answers_has_left_a_task_before_it_is_stopped() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let (ports, client) = ([udp(9999, 99)], connect(&nodes[1], 3, &[(APP, app(10))]));
+        let servers = tasks.each_ref().map(|task| socket_in(&task.namespace, 99));
+        open(&nodes, &tasks, &ports);
+        apply_with(&nodes, &[TASKS[0], Task { serving: false, ..TASKS[1] }], &ports, |_| ());
+        let inner = in_namespace(&client.namespace, || sender(app(2), 99)).unwrap();
+        let senders = [inner, sender(nodes[0].address, 9999), sender(nodes[1].address, 9999)];
+        let is_heard = |sender: &UdpSocket, server: &UdpSocket| {
+            sender.send(b"log").unwrap();
+            (0..25).any(|_| server.recv(&mut [0; 8]).is_ok())
+        };
+        assert_eq!(senders.each_ref().map(|sender| is_heard(sender, &servers[0])), [true; 3]);
+        apply_with(&nodes, &TASKS, &ports, |_| ());
+        apply_with(&nodes, &[Task { serving: false, ..TASKS[0] }, TASKS[1]], &ports, |_| ());
+        assert_eq!(senders.each_ref().map(|sender| is_heard(sender, &servers[1])), [true; 3]);
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn senders_are_shut_out_of_a_port_that_is_now_at_one_address_alone() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let server = socket_in(&tasks[0].namespace, 99);
+        for _ in 0..2 {
+            publish(&nodes, TASKS[0], &tasks[0], &[udp(9999, 99)]);
+        }
+        let senders = nodes.each_ref().map(|node| sender(node.address, 9999));
+        assert_eq!(senders.each_ref().map(|sender| soon_echoes(sender, &server)), [true; 2]);
+        let host_ip = Some(Ipv4Addr::LOCALHOST.into());
+        publish(&nodes, TASKS[0], &tasks[0], &[PublishedPort { host_ip, ..udp(9999, 99) }]);
+        for (node, sender) in nodes.iter().zip(&senders) {
+            assert!(soon_echoes(sender, &socket_in(&node.path, 9999)), "the port is the node's again");
+        }
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn senders_follow_a_virtual_address_to_another_service() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let client = connect(&nodes[1], 3, &[(APP, app(10))]);
+        let sender = in_namespace(&client.namespace, || sender(app(2), 99)).unwrap();
+        let other = ServiceId::new("other").unwrap();
+        for (task, [own, others]) in tasks.iter().zip([[app(2), app(3)], [app(3), app(2)]]) {
+            apply_with(&nodes, &TASKS, &[], |wanted| {
+                wanted.services.change(|it| it.network == network(APP), |it| it.vip = Some(own));
+                let web = ServiceIntent::clone(wanted.services.iter().find(|it| it.network == network(APP)).unwrap());
+                wanted.services.insert(ServiceIntent {
+                    id: other.clone(),
+                    name: other.to_string(),
+                    vip: Some(others),
+                    ..web
+                });
+                let mut moved = wanted.endpoints.remove(&(network(APP), app(TASKS[1].app))).unwrap();
+                std::sync::Arc::make_mut(&mut moved).service = Some(other.clone());
+                wanted.endpoints.insert(moved);
+            });
+            assert!(soon_echoes(&sender, &socket_in(&task.namespace, 99)), "{}", task.id);
+        }
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_task_that_takes_a_port_after_its_node_gets_no_more_than_its_share() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let _servers = super::serve(&tasks);
+        let ports = [8080, 8081].map(|published| PublishedPort { protocol: PortProtocol::Tcp, ..udp(published, 80) });
+        apply_with(&nodes, &TASKS, &ports, |_| ());
+        open(&nodes, &tasks, &ports);
+        for node in &nodes {
+            ask_patiently(None, node.address, 8080);
+            let answers = super::spread(40, || ask(node.address, 8080).unwrap());
+            assert_eq!(answers.into_values().collect::<Vec<_>>(), [20, 20]);
+        }
         leave_quietly(&nodes);
     });
 }
