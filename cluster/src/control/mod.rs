@@ -22,6 +22,7 @@ mod swarm;
 mod tokens;
 mod trial;
 mod tunnels;
+mod updates;
 mod usage;
 mod versions;
 mod watch;

@@ -9,6 +9,7 @@ use skep_common::ErrorKind;
 use tonic::Request;
 
 use super::runs::runs;
+use super::updates::{aborted, promoted, respecified, rolled_back};
 use super::{ControlService, Stream, logins, out_of_sequence, refs, spec};
 use crate::allocator;
 use crate::api::{
@@ -21,8 +22,8 @@ use crate::error::Error;
 use crate::logs::Said;
 use crate::model::calendar::Calendar;
 use crate::model::{
-    AutoscaleStatus, LogOptions, Mode, Phase, PortConfig, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance,
-    Schedule, Service, ServiceSpec, Task, UpdateState, UpdateStatus, replaces,
+    LogOptions, Mode, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service, ServiceSpec,
+    Task,
 };
 use crate::parts;
 use crate::store::{LEVEL, View, create, update};
@@ -112,7 +113,8 @@ impl ControlService {
                 } else {
                     let mut wanted = wanted.clone()?;
                     login = logins::settle(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
-                    updated(view, &stored, wanted)?
+                    let updated = updated(view, &stored, wanted, now_ns)?;
+                    Service { autoscale: updated.autoscale.filter(|_| !request.scales), ..updated }
                 };
                 let is_reached_as_before = stored.endpoint.is_some()
                     && stored.spec.endpoint == updated.spec.endpoint
@@ -269,7 +271,7 @@ fn begin_job(service: &mut Service, previous: Option<&Service>, is_forced: bool,
     }
 }
 
-fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec) -> Result<Service, Error> {
+fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec, now_ns: i64) -> Result<Service, Error> {
     spec::check_service(view, &mut wanted, Some(&stored.id))?;
     let previous = &stored.spec;
     let kind = |spec: &ServiceSpec| (discriminant(&spec.mode), spec.schedule.is_some());
@@ -286,122 +288,8 @@ fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec) -> Result<Ser
             stored.name()
         )));
     }
-    close_way_out(view, previous, &mut wanted);
-    Ok(respecified(view, stored, wanted))
-}
-
-/// Has the tasks replaced of a service that gives up its last port in the mesh, and is on internal networks alone: with their
-/// legs on the mesh's network they would keep their way out.
-fn close_way_out(view: &View, before: &ServiceSpec, wanted: &mut ServiceSpec) {
-    let is_meshed = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
-    let is_internal = |id: &str| view.networks().get(id).is_some_and(|network| network.spec.internal);
-    let networks = &wanted.task.networks;
-    let is_shut_in = !networks.is_empty() && networks.iter().all(|network| is_internal(&network.target));
-    if is_shut_in && is_meshed(before) && !is_meshed(wanted) && wanted.task.force_update == before.task.force_update {
-        wanted.task.force_update = wanted.task.force_update.wrapping_add(1);
-    }
-}
-
-/// The service with another specification, which was checked.
-pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec) -> Service {
-    let previous = stored.spec.clone();
-    let mut service = stored.clone();
-    let redeploys = replaces(&previous, &wanted);
-    let another_canary = stored.canary().is_some() && canary(&previous) != canary(&wanted);
-    let paused = stored.phase() == Phase::Paused && (stored.canary().is_none() || another_canary);
-    let is_under_way = stored.phase() != Phase::Idle;
-    let is_promoted = stored.update_status.as_ref().is_some_and(|status| status.promoted);
-    let goes_back = matches!(stored.update_state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused);
-    // A canary that nobody has promoted is no way back. Where one is being taken back, it is the previous specification.
-    let is_unproved = is_under_way && canary(&previous) > 0 && !is_promoted && !goes_back;
-    // Nor is an update that has failed.
-    let has_failed = view.has_failed_update(stored);
-    let is_unproved = is_unproved || has_failed;
-    // Who needs more tasks after an update has failed needs such as work.
-    let only_scales = previous.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..previous.clone() } == wanted;
-    let paused = paused && !(has_failed && only_scales);
-    match &stored.previous_spec {
-        // Back from an update leads what it has not finished, and not what else is changed meanwhile.
-        Some(before) if is_unproved || is_under_way && !redeploys => {
-            let (task, endpoint) = (before.task.clone(), before.endpoint.clone());
-            service.previous_spec = Some(ServiceSpec { task, endpoint, ..wanted.clone() });
-        }
-        // Asking for the same again must not lose the way back to what was before.
-        _ if previous != wanted => {
-            service.previous_spec_version = stored.spec_version;
-            service.previous_spec = Some(previous);
-        }
-        _ => {}
-    }
-    // A number that the user names holds until the next measurement.
-    if service.spec.mode != wanted.mode || wanted.autoscale.is_none() {
-        service.autoscale = None;
-    } else if service.spec.autoscale != wanted.autoscale {
-        // The load is what it was.
-        let same = |status: AutoscaleStatus| AutoscaleStatus { replicas: stored.scaled(status.replicas), ..status };
-        service.autoscale = stored.autoscale.map(same);
-    }
-    service.spec = wanted;
-    service.spec_version = view.version() + 1;
-    // Every other update takes up a paused one, and clients would take the end of the last one for the end of this.
-    if redeploys || paused || !is_under_way {
-        service.update_status = None;
-    }
-    service
-}
-
-fn canary(spec: &ServiceSpec) -> u64 {
-    spec.update.map_or(0, |config| config.canary)
-}
-
-/// The service with its update going on after the canary.
-fn promoted(stored: &Service) -> Result<Service, Error> {
-    let status = stored.update_status.clone().filter(|_| stored.canary().is_some()).ok_or_else(|| {
-        let name = stored.name();
-        Error::conflict(format!("service {name} has no canary to promote: `service update --update-canary` makes one"))
-    })?;
-    let (state, message) = (UpdateState::Updating, "update in progress".into());
-    let status = UpdateStatus { state, message, promoted: true, ..status };
-    Ok(Service { update_status: Some(status), ..stored.clone() })
-}
-
-/// The service with an update taken back that is not through.
-fn aborted(view: &View, stored: &Service, now_ns: i64) -> Result<Service, Error> {
-    match stored.update_state() {
-        UpdateState::Updating | UpdateState::Paused | UpdateState::Canary => {
-            rolled_back(view, stored, now_ns, "update aborted")
-        }
-        _ => {
-            let name = stored.name();
-            Err(Error::conflict(format!(
-                "service {name} has no update to abort: `service rollback` takes the last one back"
-            )))
-        }
-    }
-}
-
-fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &str) -> Result<Service, Error> {
-    let Some(mut previous) = stored.previous_spec.clone() else {
-        return Err(Error::conflict(format!(
-            "service {} does not have a previous spec: it was never updated",
-            stored.name()
-        )));
-    };
-    spec::check_service(view, &mut previous, Some(&stored.id))?;
-    close_way_out(view, &stored.spec, &mut previous);
-    let mut service = stored.clone();
-    service.previous_spec = Some(stored.spec.clone());
-    service.previous_spec_version = stored.spec_version;
-    service.spec = previous;
-    service.spec_version = view.version() + 1;
-    service.update_status = Some(UpdateStatus {
-        state: UpdateState::RollbackStarted,
-        started_at_ns: now_ns,
-        since_version: service.spec_version,
-        message: message.into(),
-        ..UpdateStatus::default()
-    });
-    Ok(service)
+    view.close_way_out(previous, &mut wanted);
+    Ok(respecified(view, stored, wanted, now_ns))
 }
 
 /// How many of a service's tasks run, and how many should.
@@ -443,67 +331,4 @@ fn without_credentials(service: &Service) -> Service {
         spec.task.container.registry_auth.clear();
     }
     service
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::{Annotations, ContainerSpec, TaskSpec, UpdateConfig};
-
-    fn spec(image: &str) -> ServiceSpec {
-        let container = ContainerSpec { image: image.into(), ..ContainerSpec::default() };
-        ServiceSpec {
-            annotations: Annotations { name: "web".into(), ..Annotations::default() },
-            task: TaskSpec { container, ..TaskSpec::default() },
-            ..ServiceSpec::default()
-        }
-    }
-
-    #[test]
-    fn a_paused_update_is_taken_up_by_any_other_and_the_way_back_stays() {
-        for (state, kept) in [
-            (UpdateState::Paused, false),
-            (UpdateState::RollbackPaused, false),
-            (UpdateState::Updating, true),
-            (UpdateState::Completed, false),
-        ] {
-            let stored = Service {
-                id: "w".into(),
-                spec: spec("new"),
-                previous_spec: Some(spec("old")),
-                update_status: Some(UpdateStatus { state, ..UpdateStatus::default() }),
-                ..Service::default()
-            };
-            let same = updated(&View::default(), &stored, spec("new")).unwrap();
-            assert_eq!(same.update_status.is_some(), kept, "{state:?}");
-            assert_eq!(same.previous_spec, Some(spec("old")));
-            let other = updated(&View::default(), &stored, spec("newer")).unwrap();
-            let back = if state == UpdateState::Paused { "old" } else { "new" };
-            assert_eq!((other.update_status, other.previous_spec), (None, Some(spec(back))));
-        }
-    }
-
-    #[test]
-    fn a_canary_that_is_being_taken_back_is_no_way_back() {
-        let careful =
-            |image| ServiceSpec { update: Some(UpdateConfig { canary: 1, ..UpdateConfig::default() }), ..spec(image) };
-        let stored = Service {
-            spec: careful("good"),
-            previous_spec: Some(careful("bad")),
-            update_status: Some(UpdateStatus { state: UpdateState::RollbackStarted, ..UpdateStatus::default() }),
-            ..Service::default()
-        };
-        assert_eq!(respecified(&View::default(), &stored, careful("mended")).previous_spec, Some(careful("good")));
-    }
-
-    #[test]
-    fn other_limits_for_following_the_load_take_no_task_away() {
-        let up_to = |max_replicas| ServiceSpec {
-            autoscale: Some(crate::model::Autoscale { min_replicas: 1, max_replicas, ..Default::default() }),
-            ..spec("web")
-        };
-        let autoscale = Some(AutoscaleStatus { replicas: 3, ..AutoscaleStatus::default() });
-        let stored = Service { spec: up_to(3), autoscale, ..Service::default() };
-        assert_eq!([4, 2].map(|most| respecified(&View::default(), &stored, up_to(most)).scaled(1)), [3, 2]);
-    }
 }

@@ -61,13 +61,15 @@ pub(super) fn read_service(asked: api::ServiceSpec) -> Result<ServiceSpec, Error
     }
     let bytes = asked.encoded_len() as u64;
     let asked = ServiceSpec::from(asked);
-    check_size(bytes, asked.mode)?;
+    check_size(bytes, &asked)?;
     Ok(asked)
 }
 
-fn check_size(bytes: u64, mode: Mode) -> Result<(), Error> {
-    let tasks = match mode {
-        Mode::Replicated(replicas) => replicas.clamp(1, REPLICAS_MAX),
+fn check_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
+    let tasks = match spec.mode {
+        Mode::Replicated(replicas) => {
+            spec.autoscale.as_ref().map_or(replicas, |it| it.max_replicas).clamp(1, REPLICAS_MAX)
+        }
         Mode::ReplicatedJob(job) => job.total_completions.clamp(1, REPLICAS_MAX),
         Mode::Global | Mode::GlobalJob => 1,
     };
@@ -765,5 +767,16 @@ mod tests {
         }
         let of_the_mesh = |spec: &mut NetworkSpec| (spec.ingress, spec.ipam) = (true, several("10.0.3.0/24"));
         assert!(check(&of_the_mesh).unwrap_err().contains("has one subnet"));
+    }
+
+    #[test]
+    fn a_large_specification_is_for_few_tasks_whoever_makes_them() {
+        let sized = |replicas, most: Option<u64>| {
+            let autoscale = most.map(|max_replicas| api::Autoscale { max_replicas, ..api::Autoscale::default() });
+            check_size(100_000, &ServiceSpec { mode: Mode::Replicated(replicas), autoscale, ..spec("a", Vec::new()) })
+                .is_ok()
+        };
+        assert!(sized(10_000, None) && sized(1, Some(10_000)));
+        assert!(!sized(100_000, None) && !sized(1, Some(100_000)));
     }
 }

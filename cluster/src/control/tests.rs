@@ -306,6 +306,23 @@ pub(super) async fn with_users_of_a_secret() -> (ControlService, Arc<MemoryStore
 }
 
 #[tokio::test]
+async fn a_file_that_is_swapped_leaves_an_update_paused_and_stays_when_that_is_taken_back() {
+    let (control, store) = with_users_of_a_secret().await;
+    let mut failed = model::Service::clone(&service_called(&store, "rolls"));
+    failed.previous_spec = Some(failed.spec.clone());
+    failed.spec.task.container.image = "bad".into();
+    failed.update_status = Some(model::UpdateStatus { state: model::UpdateState::Paused, ..Default::default() });
+    store.propose(vec![update(failed)]).await.unwrap();
+    let (kind, on_change) = (BlobKind::Secret.into(), "none".into());
+    let request = UpdateBlobRequest { kind, r#ref: "db".into(), data: "2".into(), on_change, ..Default::default() };
+    control.update_blob(Request::new(request)).await.unwrap();
+    let service = service_called(&store, "rolls");
+    assert_eq!(service.update_state(), model::UpdateState::Paused);
+    let back = &service.previous_spec.as_ref().unwrap().task.container;
+    assert!(back.image != "bad" && back.secrets[0].version == 2, "{back:?}");
+}
+
+#[tokio::test]
 async fn a_new_version_reaches_the_services_that_do_not_follow_by_themselves() {
     let (control, store) = with_users_of_a_secret().await;
     let version_of = |name: &str| {

@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 use tonic::Request;
 
 use super::blobs::check_data;
-use super::services::respecified;
+use super::updates::respecified;
 use super::{ControlService, out_of_sequence, refs, spec};
 use crate::api::{RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
 use crate::error::Error;
 use crate::model::{
-    Annotations, Blob, BlobKind, BlobReference, BlobVersion, ContainerSpec, RESTART, Service, blob_references,
-    is_way_to_tell,
+    Annotations, Blob, BlobKind, BlobReference, BlobVersion, ContainerSpec, Phase, RESTART, Service, blob_references,
+    is_way_to_tell, replaces,
 };
 use crate::store::{View, update};
 
@@ -38,6 +38,7 @@ impl ControlService {
             return Err(Error::bad_argument(words));
         }
         self.write(|view| {
+            let now_ns = self.surroundings.clock.now_ns();
             let stored = refs::blob(view, kind, &request.r#ref)?;
             if ![0, stored.meta.version].contains(&request.seen_version) {
                 return Err(out_of_sequence(&format!("{kind} {}", stored.name())));
@@ -45,17 +46,16 @@ impl ControlService {
             let mut blob = relabelled(&stored, request.annotations.as_ref())?;
             if keeps_data || blob.version(blob.version).is_some_and(|present| present.data == request.data) {
                 if request.annotations.is_none() {
-                    return Ok(again_in_force(view, blob));
+                    return Ok(again_in_force(view, blob, now_ns));
                 }
                 let (mut actions, answer) = unchanged(&blob);
                 actions.extend((blob.annotations != stored.annotations).then(|| update(blob)));
                 return Ok((actions, answer));
             }
             let number = blob.versions.last().map_or(0, |last| last.number) + 1;
-            let created_at_ns = self.surroundings.clock.now_ns();
-            blob.versions.push(BlobVersion { number, created_at_ns, data: request.data.clone() });
+            blob.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
             (blob.version, blob.on_change) = (number, on_change.clone());
-            Ok(put_in_force(view, blob, true))
+            Ok(put_in_force(view, blob, true, now_ns))
         })
         .await
         .map(Answer::into)
@@ -67,13 +67,14 @@ impl ControlService {
     ) -> Result<SetBlobVersionResponse, Error> {
         let request = request.into_inner();
         self.write(|view| {
+            let now_ns = self.surroundings.clock.now_ns();
             let mut blob = Blob::clone(&*refs::blob(view, request.kind(), &request.r#ref)?);
             let number = earlier(&blob, request.version)?;
             if number == blob.version {
-                return Ok(again_in_force(view, blob));
+                return Ok(again_in_force(view, blob, now_ns));
             }
             (blob.version, blob.on_change) = (number, String::new());
-            Ok(put_in_force(view, blob, true))
+            Ok(put_in_force(view, blob, true, now_ns))
         })
         .await
         .map(Answer::into)
@@ -123,15 +124,15 @@ fn unchanged(blob: &Blob) -> Decision {
 }
 
 /// Gives the version that was in force already to services that have been rolled back to another one.
-fn again_in_force(view: &View, blob: Blob) -> Decision {
+fn again_in_force(view: &View, blob: Blob, now_ns: i64) -> Decision {
     let nothing = unchanged(&blob);
     // One of them is the blob's own.
-    Some(put_in_force(view, blob, false)).filter(|(actions, _)| actions.len() > 1).unwrap_or(nothing)
+    Some(put_in_force(view, blob, false, now_ns)).filter(|(actions, _)| actions.len() > 1).unwrap_or(nothing)
 }
 
 /// Gives the version that is in force now to every service that has another one: an update as any other, which can be
 /// paused, and rolled back.
-fn put_in_force(view: &View, mut blob: Blob, is_new: bool) -> Decision {
+fn put_in_force(view: &View, mut blob: Blob, is_new: bool, now_ns: i64) -> Decision {
     let mut answer = Answer { version: blob.version, service_ids: Vec::new() };
     let mut actions = Vec::new();
     let mut needed = BTreeSet::new();
@@ -147,7 +148,11 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool) -> Decision {
             needed.extend(versions(view, stored, &blob.id));
             continue;
         }
-        let service = respecified(view, stored, wanted);
+        let mut service = respecified(view, stored, wanted, now_ns);
+        // Whoever swaps a file may not even know of an update that is paused.
+        if stored.phase() == Phase::Paused && !replaces(&stored.spec, &service.spec) {
+            service.update_status.clone_from(&stored.update_status);
+        }
         needed.extend(versions(view, &service, &blob.id));
         // A job's tasks are not replaced: those that start from now on have it.
         answer.service_ids.extend((!service.spec.mode.is_job()).then(|| service.id.to_string()));

@@ -67,5 +67,5 @@ pub use task::{
 };
 pub(crate) use task::{PortStatus, ResourceRequirements, RestartPolicy, TaskStatus};
 pub use tunnel::{TunnelEnd, TunnelProgram};
-pub(crate) use update::Phase;
 pub use update::{MONITOR_DEFAULT_NS, UpdateConfig};
+pub(crate) use update::{Phase, UPDATE_IN_PROGRESS};

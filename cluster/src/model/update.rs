@@ -61,6 +61,9 @@ impl Phase {
     }
 }
 
+/// What an update says while it goes on.
+pub(crate) const UPDATE_IN_PROGRESS: &str = "update in progress";
+
 impl Service {
     /// The phase of its update, as committed.
     pub fn phase(&self) -> Phase {

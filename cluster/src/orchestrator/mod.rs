@@ -134,7 +134,7 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
     let stopping = slots::stopping(context.view, service);
     let plan = match service.spec.mode {
         Mode::Global => global::plan(context, service, slots),
-        Mode::Replicated(replicas) => replicated::plan(service.scaled(replicas), slots),
+        Mode::Replicated(replicas) => replicated::plan(context, service, replicas, slots),
         Mode::ReplicatedJob(_) | Mode::GlobalJob => jobs::plan(context, service, slots),
     };
     let order = order::Order::of(context, service);
@@ -153,7 +153,7 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
     let occupied = single::occupied(context, service);
     let mut budget = drain::Budget::of(context, service, &plan.kept, plan.create.len());
     // A canary is no larger for a larger service.
-    let before = service.before_update(context.view.has_failed_update(service));
+    let before = service.before_update(context.view.has_failed_update(service, context.now_ns));
     let taken = if plan.create.is_empty() { BTreeSet::new() } else { jobs::taken(context, service) };
     for place in plan.create {
         let waits = stopping.contains_key(&place) || taken.contains(&place);

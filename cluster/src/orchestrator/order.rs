@@ -8,11 +8,13 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use super::slots::{Slot, may_still_run};
-use super::{Context, restart, update};
+use super::{Context, restart};
 use crate::model::{
-    Dependency, DependencyCondition, Mode, Node, Place, Service, Task, TaskState, UpdateState, UpdateStatus,
-    constraints,
+    Dependency, DependencyCondition, Mode, Node, Place, Service, Task, TaskState, UpdateStatus, constraints,
 };
+
+/// How every reason begins.
+const WAITS: &str = "waits for service";
 
 /// What a service waits for, found out when somebody asks.
 #[derive(Debug)]
@@ -55,12 +57,12 @@ impl<'a> Order<'a> {
                 }
             }
         }
-        let status = self.service.update_status.as_ref().filter(|status| status.state == UpdateState::Updating)?;
-        let said = status.message.strip_prefix(update::IN_PROGRESS)?;
+        let status = self.service.update_status.as_ref().filter(|_| self.service.phase().is_active())?;
+        let said = status.message.split_once(&format!(": {WAITS}")).map_or(status.message.as_str(), |(said, _)| said);
         let message = match self.reason() {
-            Some(reason) if chosen.len() < before => format!("{}: {reason}", update::IN_PROGRESS),
-            None if !said.is_empty() => update::IN_PROGRESS.to_owned(),
-            _ => return None,
+            Some(reason) if chosen.len() < before => format!("{said}: {reason}"),
+            Some(_) => return None,
+            None => said.to_owned(),
         };
         let update_status = Some(UpdateStatus { message, ..status.clone() });
         (update_status != self.service.update_status).then(|| Service { update_status, ..self.service.clone() })
@@ -71,14 +73,14 @@ impl<'a> Order<'a> {
 fn missing(context: &Context<'_>, before: &Dependency) -> Option<String> {
     let name = &before.service;
     let Some(service) = context.service_named(name) else {
-        return Some(format!("waits for service {name}, which does not exist"));
+        return Some(format!("{WAITS} {name}, which does not exist"));
     };
     let what = match before.condition() {
         DependencyCondition::Started => "start",
         DependencyCondition::Healthy => "be healthy",
         DependencyCondition::Completed => "complete",
     };
-    (!is_there(context, service, before.condition())).then(|| format!("waits for service {name} to {what}"))
+    (!is_there(context, service, before.condition())).then(|| format!("{WAITS} {name} to {what}"))
 }
 
 /// Whether each place that the service wants now has a task that is as it has to be.

@@ -3,18 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::slots::Slot;
-use super::{Plan, set_desired};
+use super::{Context, Plan, set_desired};
 use crate::api::StoreAction;
-use crate::model::{Place, TaskState};
+use crate::model::{Place, Service, Task, TaskState, is_dirty};
 
-/// Keeps `replicas` of the slots, or adds what is missing.
-pub(crate) fn plan<'a>(replicas: u64, slots: Vec<Slot<'a>>) -> Plan<'a> {
-    let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
+/// Keeps as many of the slots as a service with `replicas` in its specification has now, or adds what is missing.
+pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, slots: Vec<Slot<'a>>) -> Plan<'a> {
+    let replicas = usize::try_from(service.scaled(replicas)).unwrap_or(usize::MAX);
     // A slot of a service that was global before has no number.
     let (mut kept, foreign): (Vec<_>, Vec<_>) = slots.into_iter().partition(|s| matches!(s.place, Place::Slot(_)));
     let mut removed = foreign;
     if kept.len() > replicas {
-        let order = removal_order(&kept);
+        let mut order = removal_order(&kept);
+        let is_old = |task: &Task| is_dirty(service, task, context.view.nodes().get(&task.node_id).map(AsRef::as_ref));
+        let is_proven = |&index: &usize| kept[index].is_running() && kept[index].head().is_some_and(is_old);
+        // What an update that waits has made is never all that is left.
+        if service.holds_back()
+            && let Some(proven) = order.iter().rposition(is_proven)
+        {
+            order[proven..].rotate_left(1);
+        }
         let surplus: BTreeSet<Place> =
             order.iter().take(kept.len() - replicas).map(|&i| kept[i].place.clone()).collect();
         let (go, stay): (Vec<_>, Vec<_>) = kept.into_iter().partition(|s| surplus.contains(&s.place));

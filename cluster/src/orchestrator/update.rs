@@ -13,12 +13,9 @@ use super::slots::Slot;
 use crate::brain::Decision;
 use crate::model::{
     MONITOR_DEFAULT_NS, NodeAvailability, NodeId, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
-    UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, is_dirty, replaces,
+    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, is_dirty, replaces,
 };
 use crate::store::View;
-
-/// What an update says while it goes on.
-pub(super) const IN_PROGRESS: &str = "update in progress";
 
 /// The slots to replace now, or else the service with its update in another phase.
 pub(crate) fn plan(
@@ -36,6 +33,11 @@ pub(crate) fn plan(
     let slots = || slots.iter().filter(|slot| !is_paused(slot));
     let dirty = |slot: &Slot<'_>| slot.head().is_some_and(|task| is_dirty(service, task, node(&task.node_id)));
     match service.phase() {
+        Phase::Paused if service.update_state() == UpdateState::Canary => {
+            // Slots come and go while it waits, the canary's among them: whoever decides has to know what is tried.
+            let updated = slots().filter(|slot| slot.head().is_some() && !dirty(slot)).count();
+            (BTreeSet::new(), awaiting_promotion(service, updated, slots().count()))
+        }
         Phase::Paused => (BTreeSet::new(), None),
         Phase::Idle if slots().any(dirty) => {
             // Where it is still said how the last one has ended, a node that was paused has its turn in that.
@@ -44,7 +46,7 @@ pub(crate) fn plan(
                 state: if goes_back { UpdateState::RollbackStarted } else { UpdateState::Updating },
                 started_at_ns: context.now_ns,
                 completed_at_ns: 0,
-                message: if goes_back { "rollback in progress" } else { IN_PROGRESS }.into(),
+                message: if goes_back { "rollback in progress" } else { UPDATE_IN_PROGRESS }.into(),
                 since_version: service.spec_version,
                 promoted: service.update_status.as_ref().is_some_and(|last| last.promoted),
             };
@@ -113,14 +115,15 @@ impl<'a> Progress<'a> {
         let pauses =
             service.update_state() == UpdateState::Updating && config.failure_action == UpdateFailureAction::Pause;
         let head = slot.head().filter(|_| pauses && !dirty && failure.is_none());
-        let doubted = head.and_then(|head| in_doubt(head, monitor, context.now_ns));
+        let doubted = head.and_then(|head| in_doubt(slot, head, monitor, context.now_ns));
+        let settled_at = if updates { settled_at } else { Some(settled_at.unwrap_or(0)) };
         Progress {
             slot,
             dirty,
             attempted: !attempts.is_empty(),
             failure,
             busy: is_busy.then_some(busy_until).or(doubted),
-            settled_at: if updates { settled_at } else { Some(settled_at.unwrap_or(0)) },
+            settled_at: doubted.map_or(settled_at, |until| Some(until?.max(settled_at?))),
         }
     }
 
@@ -131,10 +134,14 @@ impl<'a> Progress<'a> {
     }
 }
 
-/// Whether it has failed, or follows one that has and has not run for `monitor` yet; until when, if that is known.
-fn in_doubt(task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
+/// Whether the head of a slot has failed, or follows one that has and has not run for `monitor` yet; until when, if that is known.
+fn in_doubt(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
     let until = task.is_up().then(|| task.status.running_at_ns.saturating_add(monitor));
-    let has_failed = task.failures > 0 || failed_early(task, monitor);
+    // Other limits begin the count of failures anew.
+    let is_alike =
+        |other: &Task| other.spec.container == task.spec.container && other.spec.force_update == task.spec.force_update;
+    let has_failed =
+        task.failures > 0 || slot.tasks.iter().any(|other| failed_early(other, monitor) && is_alike(other));
     (task.is_wanted() && has_failed && until.is_none_or(|until| until > now_ns)).then_some(until)
 }
 
@@ -180,8 +187,10 @@ fn after_failure(
     match config.failure_action {
         UpdateFailureAction::Continue => return None,
         UpdateFailureAction::Rollback if !rollback && has_way_back => {
-            service.spec = service.previous_spec.take().unwrap_or_default();
+            let previous = service.previous_spec.take().unwrap_or_default();
+            service.spec = previous.clone();
             let without = give_up_what_is_gone(context.view, &mut service);
+            context.view.close_way_out(&previous, &mut service.spec);
             context.view.settle_in_place(&mut service.spec.task.container);
             service.previous_spec_version = 0;
             service.spec_version = context.view.version() + 1;
@@ -286,10 +295,15 @@ fn wait_for_promotion(
         decision.wake(settled_at);
         return None;
     }
-    let message = format!("{} of {} tasks updated: promote or abort", canary().count(), progress.len());
+    awaiting_promotion(service, canary().count(), progress.len())
+}
+
+/// The service as it waits for promotion with so many of its slots updated, unless it says so already.
+fn awaiting_promotion(service: &Service, updated: usize, slots: usize) -> Option<Service> {
+    let message = format!("{updated} of {slots} tasks updated: promote or abort");
     let before = service.update_status.clone().unwrap_or_default();
-    let status = UpdateStatus { state: UpdateState::Canary, message, ..before };
-    Some(Service { update_status: Some(status), ..service.clone() })
+    let status = Some(UpdateStatus { state: UpdateState::Canary, message, ..before });
+    (status != service.update_status).then(|| Service { update_status: status, ..service.clone() })
 }
 
 /// Ends the update when every slot is replaced and has stood the test.

@@ -78,3 +78,45 @@ fn what_tasks_take_over_as_they_run_makes_no_further_canary() {
     world.ticks(30);
     check(&world, UpdateState::RollbackCompleted, 4, 0);
 }
+
+#[test]
+fn whoever_decides_is_told_what_scaling_has_left_of_the_canary() {
+    let mut world = with_canary();
+    for (replicas, said) in [(6, "1 of 6"), (0, "0 of 0"), (3, "0 of 3")] {
+        world.update_service("s", scale(replicas)).unwrap();
+        world.ticks(20);
+        let message = world.view.services()["s"].update_status.clone().unwrap().message;
+        assert_eq!(message, format!("{said} tasks updated: promote or abort"));
+    }
+    check(&world, UpdateState::Canary, 3, 0);
+    world.promote_service("s").unwrap();
+    world.ticks(40);
+    check(&world, UpdateState::Completed, 0, 3);
+}
+
+#[test]
+fn another_size_counts_the_canaries_that_there_are() {
+    let mut world = with_canary();
+    for (size, v2) in [(2, 2), (1, 2), (3, 3)] {
+        world.update_service("s", |spec| spec.update.as_mut().unwrap().canary = size).unwrap();
+        world.ticks(20);
+        check(&world, UpdateState::Canary, 4 - v2, v2);
+    }
+}
+
+#[test]
+fn no_rollback_leads_to_a_canary_that_was_aborted() {
+    let mut world = with_canary();
+    world.abort_service("s").unwrap();
+    world.ticks(20);
+    assert!(world.roll_back_service("s").is_err());
+    check(&world, UpdateState::RollbackCompleted, 4, 0);
+}
+
+#[test]
+fn a_canary_is_not_all_that_scaling_leaves() {
+    let mut world = with_canary();
+    world.update_service("s", scale(1)).unwrap();
+    world.ticks(20);
+    check(&world, UpdateState::Canary, 1, 0);
+}

@@ -131,3 +131,21 @@ fn a_global_job_is_not_done_because_its_node_is_paused_or_there_is_none() {
     world.ticks(8);
     assert_eq!((world.up("after-paused").len(), world.up("after-nowhere").len()), (0, 0));
 }
+
+#[test]
+fn a_rollback_says_what_it_waits_for() {
+    let mut world = World::new(2, 0);
+    world.add_service("db", replicated(1, "db")).unwrap();
+    world.add_service("web", after(replicated(1, "v1"), "db", DependencyCondition::Healthy)).unwrap();
+    world.ticks(8);
+    world.update_service("web", image("v2")).unwrap();
+    world.ticks(20);
+    world.remove_service("db").unwrap();
+    world.roll_back_service("web").unwrap();
+    world.ticks(8);
+    let message = |world: &World| world.view.services()["web"].update_status.clone().unwrap().message;
+    assert_eq!(message(&world), "manually requested rollback: waits for service db, which does not exist");
+    world.add_service("db", replicated(1, "db")).unwrap();
+    world.ticks(40);
+    assert_eq!(message(&world), "rollback completed");
+}

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::model::{
-    Mode, NodeAvailability, PublishMode, RestartCondition, RestartPolicy, ServiceSpec, TaskState, UpdateConfig,
-    UpdateFailureAction, UpdateOrder, UpdateState,
+    Mode, Network, NetworkAttachmentSpec, NodeAvailability, PublishMode, RestartCondition, RestartPolicy, ServiceSpec,
+    TaskState, UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
 };
 
 fn with_update(mut spec: ServiceSpec, config: UpdateConfig) -> ServiceSpec {
@@ -192,6 +192,31 @@ fn a_rollback_does_without_the_port_that_another_service_has_got_meanwhile() {
     let said = world.view.services()["s"].update_status.clone().unwrap().message;
     assert_eq!(said, "rollback completed; service other has its port 8080 now");
     assert_eq!(["s", "other"].map(|name| world.view.services()[name].allocated_ports().len()), [0, 1]);
+}
+
+#[test]
+fn a_rollback_that_does_without_the_last_port_leaves_no_task_a_way_out_of_internal_networks() {
+    let mut world = World::new(3, 0);
+    world.set_fate("bad", Fate::Fails);
+    world.add_network("inner", false);
+    let mut inner = Network::clone(&world.view.networks()["inner"]);
+    inner.spec.internal = true;
+    world.commit(vec![crate::store::update(inner)]);
+    let config = UpdateConfig { failure_action: UpdateFailureAction::Rollback, ..one_by_one() };
+    let mut spec = with_update(published(replicated(3, "v1"), 8080), config);
+    spec.task.networks = vec![NetworkAttachmentSpec { target: "inner".into(), ..NetworkAttachmentSpec::default() }];
+    world.add_service("s", spec).unwrap();
+    world.ticks(6);
+    let moved = |spec: &mut ServiceSpec| {
+        image("bad")(spec);
+        spec.endpoint.ports[0].published_port = 9090;
+    };
+    world.update_service("s", moved).unwrap();
+    world.add_service("other", published(replicated(1, "v1"), 8080)).unwrap();
+    world.ticks(80);
+    assert_eq!(update_state(&world), UpdateState::RollbackCompleted);
+    let legs: Vec<usize> = world.up("s").iter().map(|task| task.networks.len()).collect();
+    assert_eq!(legs, [1, 1, 1]);
 }
 
 #[test]
@@ -468,4 +493,56 @@ fn a_service_whose_update_has_failed_grows_by_what_works() {
     world.roll_back_service("s").unwrap();
     world.ticks(30);
     assert_eq!(world.images("s"), [("v1".to_owned(), 5)].into());
+}
+
+#[test]
+fn a_port_that_was_published_beside_an_update_stays_when_that_is_aborted() {
+    let mut world = World::new(3, 0);
+    let config = UpdateConfig { canary: 1, ..one_by_one() };
+    world.add_service("s", with_update(published(replicated(3, "v1"), 8080), config)).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(20);
+    world.update_service("s", |spec| spec.endpoint.ports[0].published_port = 9090).unwrap();
+    world.abort_service("s").unwrap();
+    world.ticks(20);
+    assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 3)]));
+    assert_eq!(world.view.services()["s"].allocated_ports()[0].published_port, 9090);
+}
+
+#[test]
+fn an_update_that_has_failed_in_every_slot_keeps_its_way_back_through_other_changes() {
+    let changes: [fn(&mut ServiceSpec, i64); 3] = [
+        |spec, round| _ = spec.annotations.labels.insert("round".into(), round.to_string()),
+        |spec, round| spec.task.resources.limits.memory_bytes = (100 + round) << 20,
+        |spec, round| spec.mode = Mode::Replicated(1 + round.unsigned_abs() % 2),
+    ];
+    for (change, fate) in changes.into_iter().flat_map(|change| [(change, Fate::Fails), (change, Fate::FailsToStart)]) {
+        let mut world = World::new(3, 0);
+        world.set_fate("bad", fate);
+        world.add_service("s", with_update(replicated(1, "v1"), one_by_one())).unwrap();
+        world.ticks(6);
+        world.update_service("s", image("bad")).unwrap();
+        world.ticks(20);
+        for round in 0..30 {
+            world.update_service("s", |spec| change(spec, round)).unwrap();
+            world.ticks(1 + usize::try_from(round).unwrap());
+            let back = world.view.services()["s"].previous_spec.clone().unwrap();
+            assert_eq!(back.task.container.image, "v1", "{fate:?} in round {round}");
+        }
+    }
+}
+
+#[test]
+fn an_update_that_has_failed_in_every_slot_is_completed_by_limits_that_help() {
+    let mut world = World::new(3, 0);
+    world.set_fate("v2", Fate::Fails);
+    world.add_service("s", with_update(replicated(1, "v1"), one_by_one())).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(20);
+    world.set_fate("v2", Fate::Runs);
+    world.update_service("s", |spec| spec.task.resources.limits.memory_bytes = 100 << 20).unwrap();
+    world.ticks(30);
+    assert_eq!((world.up("s").len(), update_state(&world)), (1, UpdateState::Completed));
 }

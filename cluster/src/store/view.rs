@@ -11,8 +11,9 @@ use super::recent::{Changed, ObjectId, Recent};
 use super::requests::Requests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::model::{
-    Attachment, AttachmentId, Blob, BlobId, BlobReference, Cluster, ClusterId, ContainerSpec, Meta, Network, NetworkId,
-    Node, NodeId, Service, ServiceId, Task, TaskId, TaskState, UpdateState, blob_references, is_dirty, is_way_to_tell,
+    Attachment, AttachmentId, Blob, BlobId, BlobReference, Cluster, ClusterId, ContainerSpec, MONITOR_DEFAULT_NS, Meta,
+    Network, NetworkId, Node, NodeId, PortConfig, Service, ServiceId, ServiceSpec, Task, TaskId, TaskState,
+    UpdateState, blob_references, is_dirty, is_way_to_tell,
 };
 
 /// Why a transaction does not fit on the state that it met.
@@ -129,11 +130,15 @@ impl View {
     }
 
     /// Whether a service's update is paused, and has not come through all the same: what failed once may run by now.
-    pub(crate) fn has_failed_update(&self, service: &Service) -> bool {
+    pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
+        let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
+        // What fails again and again is up for a moment each time.
+        let has_lasted = |task: &Task| now_ns.saturating_sub(task.status.running_at_ns) > monitor;
         let is_through = || {
             let node = |task: &Task| self.nodes().get(&task.node_id).map(AsRef::as_ref);
             let mut wanted = self.tasks_of_service(&service.id).filter(|task| task.is_wanted()).peekable();
-            wanted.peek().is_some() && wanted.all(|task| task.is_up() && !is_dirty(service, task, node(task)))
+            wanted.peek().is_some()
+                && wanted.all(|task| task.is_up() && has_lasted(task) && !is_dirty(service, task, node(task)))
         };
         service.update_state() == UpdateState::Paused && !is_through()
     }
@@ -150,6 +155,19 @@ impl View {
             let blob = self.blobs().get(reference.blob_id.as_str());
             reference.in_place &=
                 blob.is_some_and(|it| it.version == reference.version && is_way_to_tell(&it.on_change));
+        }
+    }
+
+    /// Has the tasks replaced of a service that gives up its last port in the mesh, and is on internal networks alone: with their
+    /// legs on the mesh's network they would keep their way out.
+    pub(crate) fn close_way_out(&self, before: &ServiceSpec, wanted: &mut ServiceSpec) {
+        let is_meshed = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
+        let is_internal = |id: &str| self.networks().get(id).is_some_and(|network| network.spec.internal);
+        let networks = &wanted.task.networks;
+        let is_shut_in = !networks.is_empty() && networks.iter().all(|network| is_internal(&network.target));
+        if is_shut_in && is_meshed(before) && !is_meshed(wanted) && wanted.task.force_update == before.task.force_update
+        {
+            wanted.task.force_update = wanted.task.force_update.wrapping_add(1);
         }
     }
 

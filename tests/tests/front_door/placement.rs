@@ -129,7 +129,18 @@ fn a_busy_service_gets_more_tasks() {
     assert_eq!(listed, "2/2 (autoscale 1-2)");
     let refused = one.skep(&["service", "update", "--autoscale-min", "5", "busy"]);
     assert!(refused.code != 0 && refused.stderr.contains("from 5 to 2 tasks is no range"), "{refused}");
-    one.skep(&["service", "update", "-d", "--autoscale-max", "0", "--replicas", "1", "busy"]).ok();
+    let format = "{{with .AutoscaleStatus}}{{.Replicas}} since {{.ChangedAt}}{{end}}";
+    let followed = || one.skep(&["service", "inspect", "--format", format, "busy"]).ok();
+    let before = followed();
+    // The specification has said 1 all along.
+    one.skep(&["service", "scale", "-d", "busy=1"]).ok();
+    wait_until(Duration::from_secs(20), "it to have grown from 1 anew", || {
+        let now = followed();
+        (now != before && now.starts_with("2 ")).then_some(()).ok_or(now)
+    });
+    one.skep(&["service", "update", "-d", "--autoscale-max", "0", "busy"]).ok();
+    assert_eq!(one.skep(&["service", "inspect", "--format", "{{.Spec.Mode.Replicated.Replicas}}", "busy"]).ok(), "2");
+    one.skep(&["service", "update", "-d", "--replicas", "1", "busy"]).ok();
     wait_running(one, "busy", 1);
 }
 

@@ -122,6 +122,11 @@ impl Swarm {
 }
 
 impl Edit {
+    /// Whether it names a number of replicas.
+    pub(super) fn scales(&self) -> bool {
+        self.set.mode.replicated.as_ref().is_some_and(|mode| mode.replicas.is_some())
+    }
+
     /// The image that it names, which has to be looked up.
     pub(super) fn image(&self) -> Option<&str> {
         self.set.task_template.container_spec.as_ref()?.image.as_deref()

@@ -208,7 +208,7 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Changed> {
         let mut warnings = Vec::new();
-        let changed = self.change_service(name, async |service, spec| {
+        let changed = self.change_service(name, edit.scales(), async |service, spec| {
             warnings = self.edit_spec(service, spec, edit, &registries, pinning).await?;
             Ok(())
         });
@@ -227,6 +227,13 @@ impl Swarm {
     ) -> Result<Vec<String>> {
         let present = spec.clone();
         self.apply(edit, spec).await?;
+        if let Some(service_spec::Mode::Replicated(mode)) = &mut spec.mode
+            && spec.autoscale.is_none()
+            && !edit.scales()
+        {
+            // One that follows its load no longer keeps its tasks.
+            mode.replicas = skep_cluster::model::Service::from(service.clone()).scaled(mode.replicas);
+        }
         let turned_round = check::turned_round(spec).filter(|_| check::turned_round(&present).is_none());
         let unbalanced = self.unbalanced(&present, spec).await?;
         if pinning.with_previous_auth && !pinning.with_auth {
@@ -243,10 +250,12 @@ impl Swarm {
         Ok(turned_round.into_iter().chain(unbalanced).chain(warning).collect())
     }
 
-    /// Changes a service's specification; what somebody else changed meanwhile is read again, and edited again.
+    /// Changes a service's specification; what somebody else changed meanwhile is read again, and edited again. An edit that
+    /// `scales` names a number of replicas.
     async fn change_service(
         &self,
         name: &str,
+        scales: bool,
         mut edit: impl AsyncFnMut(&Service, &mut ServiceSpec) -> Result<()>,
     ) -> Result<Service> {
         let mut attempt = 0;
@@ -255,9 +264,10 @@ impl Swarm {
             let mut spec = service.spec.clone().unwrap_or_default();
             edit(&service, &mut spec).await?;
             attempt += 1;
-            match self.replace_service(&service, spec).await {
+            let request = UpdateServiceRequest { spec: Some(spec), scales, ..of_version(&service) };
+            match self.client().update_service(request).await {
                 Err(error) if attempt < CHANGES_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                changed => return changed,
+                changed => return Ok(changed?.service.unwrap_or_default()),
             }
         }
     }
@@ -267,7 +277,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a service that follows the nodes.
     pub async fn scale_service(&self, name: &str, replicas: u64) -> Result<Changed> {
-        let scaled = self.change_service(name, async |_, spec| match &mut spec.mode {
+        let scaled = self.change_service(name, true, async |_, spec| match &mut spec.mode {
             Some(service_spec::Mode::Replicated(mode)) => {
                 mode.replicas = replicas;
                 Ok(())
@@ -308,11 +318,6 @@ impl Swarm {
         };
         let changed = self.client().update_service(request).await?.service.unwrap_or_default();
         Ok(Changed { id: changed.id, warnings: Vec::new() })
-    }
-
-    async fn replace_service(&self, seen: &Service, spec: ServiceSpec) -> Result<Service> {
-        let request = UpdateServiceRequest { spec: Some(spec), ..of_version(seen) };
-        Ok(self.client().update_service(request).await?.service.unwrap_or_default())
     }
 
     /// Asks for a service's tasks to be moved to where new ones would go, as few as have to, and so many at a time.

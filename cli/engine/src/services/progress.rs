@@ -357,6 +357,8 @@ impl Convergence {
             UpdateState::RollbackStarted => {
                 if !self.rolling_back && !status.message.is_empty() {
                     events.push_back(Event::RollingBack(status.message.clone()));
+                } else if !service.spec.after.is_empty() {
+                    events.push_back(Event::Updating(status.message.clone()));
                 }
                 self.rolling_back = true;
             }

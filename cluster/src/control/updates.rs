@@ -1,0 +1,221 @@
+//! What becomes of a service's update, and of its way back, when it gets another specification or is led forwards or back. Pure.
+//!
+//! Invariant: a rollback never leads to a specification that has failed its update or is an unpromoted canary's, whatever else is
+//! changed while that update waits.
+
+use super::spec;
+use crate::error::Error;
+use crate::model::{
+    AutoscaleStatus, BlobReference, Phase, Service, ServiceSpec, Task, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus,
+    is_dirty, replaces,
+};
+use crate::store::View;
+
+/// The service with another specification, which was checked; `now_ns` is in nanoseconds since the epoch.
+pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, now_ns: i64) -> Service {
+    let has_failed = view.has_failed_update(stored, now_ns);
+    let mut service = Service { spec: wanted, spec_version: view.version() + 1, ..stored.clone() };
+    let (present, wanted) = (&stored.spec, &service.spec);
+    let redeploys = replaces(present, wanted);
+    let is_unproved = has_failed || has_unpromoted_canary(stored);
+    match &stored.previous_spec {
+        // Back from an update leads what it has not finished, and not what else is changed meanwhile.
+        Some(before) if is_unproved || stored.phase() != Phase::Idle && !redeploys => {
+            let mut back =
+                ServiceSpec { task: before.task.clone(), endpoint: before.endpoint.clone(), ..wanted.clone() };
+            if !redeploys {
+                keep_on_the_way_back(&mut back, present, wanted);
+            }
+            service.previous_spec = Some(back);
+        }
+        // Asking for the same again must not lose the way back to what was before.
+        _ if present != wanted => {
+            service.previous_spec_version = stored.spec_version;
+            service.previous_spec = Some(present.clone());
+        }
+        _ => {}
+    }
+    // A number that the user names holds until the next measurement.
+    if present.mode != wanted.mode || wanted.autoscale.is_none() {
+        service.autoscale = None;
+    } else if present.autoscale != wanted.autoscale {
+        // The load is what it was.
+        let same = |status: AutoscaleStatus| AutoscaleStatus { replicas: stored.scaled(status.replicas), ..status };
+        service.autoscale = stored.autoscale.map(same);
+    }
+    // Clients would take the end of the last update for the end of a new one.
+    let update_status = if redeploys { None } else { going_on(view, stored, &service, has_failed, now_ns) };
+    Service { update_status, ..service }
+}
+
+/// Whether its update, under way or paused, has a canary that nobody has promoted.
+fn has_unpromoted_canary(service: &Service) -> bool {
+    let is_open = |status: &UpdateStatus| {
+        matches!(status.state, UpdateState::Updating | UpdateState::Canary | UpdateState::Paused) && !status.promoted
+    };
+    canary(&service.spec) > 0 && service.update_status.as_ref().is_some_and(is_open)
+}
+
+/// Ports and versions of files that change beside an update are no part of it: clients and passwords have gone on. Limits are, as only
+/// the update's own tasks take them.
+fn keep_on_the_way_back(back: &mut ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) {
+    if back.endpoint == present.endpoint && back.task.networks == present.task.networks {
+        back.endpoint.clone_from(&wanted.endpoint);
+    }
+    fn files(spec: &ServiceSpec) -> impl Iterator<Item = &BlobReference> {
+        spec.task.container.secrets.iter().chain(&spec.task.container.configs)
+    }
+    let container = &mut back.task.container;
+    for (_, new) in files(present).zip(files(wanted)).filter(|(old, new)| old.version != new.version) {
+        let own = container.secrets.iter_mut().chain(&mut container.configs);
+        for own in own.filter(|own| own.blob_id == new.blob_id && !own.is_live()) {
+            (own.version, own.in_place) = (new.version, new.in_place);
+        }
+    }
+}
+
+/// How the update of what is `stored` stands after a change that replaces no task.
+fn going_on(view: &View, stored: &Service, changed: &Service, has_failed: bool, now_ns: i64) -> Option<UpdateStatus> {
+    let (status, present, wanted) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
+    let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
+    match status.state {
+        // The canaries that there are count.
+        UpdateState::Canary if canary(present) != canary(wanted) => Some(UpdateStatus { state, message, ..status }),
+        UpdateState::Canary | UpdateState::Updating | UpdateState::RollbackStarted => Some(status),
+        UpdateState::Paused if has_failed => {
+            // Who needs more tasks after an update has failed needs such as work.
+            let only_scales =
+                present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() } == *wanted;
+            let is_left = |task: &Task| is_dirty(changed, task, view.nodes().get(&task.node_id).map(AsRef::as_ref));
+            let may_get_on = present.task != wanted.task
+                || view.tasks_of_service(&stored.id).any(|task| task.is_wanted() && is_left(task));
+            if only_scales || !may_get_on {
+                return Some(status);
+            }
+            let since_version = changed.spec_version;
+            Some(UpdateStatus { state, message, started_at_ns: now_ns, since_version, ..UpdateStatus::default() })
+        }
+        _ => None,
+    }
+}
+
+fn canary(spec: &ServiceSpec) -> u64 {
+    spec.update.map_or(0, |config| config.canary)
+}
+
+/// The service with its update going on after the canary.
+pub(super) fn promoted(stored: &Service) -> Result<Service, Error> {
+    let status = stored.update_status.clone().filter(|_| stored.canary().is_some()).ok_or_else(|| {
+        let name = stored.name();
+        Error::conflict(format!("service {name} has no canary to promote: `service update --update-canary` makes one"))
+    })?;
+    let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.into());
+    let status = UpdateStatus { state, message, promoted: true, ..status };
+    Ok(Service { update_status: Some(status), ..stored.clone() })
+}
+
+/// The service with an update taken back that is not through.
+pub(super) fn aborted(view: &View, stored: &Service, now_ns: i64) -> Result<Service, Error> {
+    match stored.update_state() {
+        UpdateState::Updating | UpdateState::Paused | UpdateState::Canary => {
+            rolled_back(view, stored, now_ns, "update aborted")
+        }
+        _ => {
+            let name = stored.name();
+            Err(Error::conflict(format!(
+                "service {name} has no update to abort: `service rollback` takes the last one back"
+            )))
+        }
+    }
+}
+
+/// The service on its way back to its previous specification.
+pub(super) fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &str) -> Result<Service, Error> {
+    let Some(mut previous) = stored.previous_spec.clone() else {
+        return Err(Error::conflict(format!(
+            "service {} does not have a previous spec: it was never updated, or its update was taken back",
+            stored.name()
+        )));
+    };
+    spec::check_service(view, &mut previous, Some(&stored.id))?;
+    view.close_way_out(&stored.spec, &mut previous);
+    let mut service = stored.clone();
+    // Going back once more would give it to all tasks, without a canary.
+    (service.previous_spec, service.previous_spec_version) = match has_unpromoted_canary(stored) {
+        true => (None, 0),
+        false => (Some(stored.spec.clone()), stored.spec_version),
+    };
+    service.spec = previous;
+    service.spec_version = view.version() + 1;
+    service.update_status = Some(UpdateStatus {
+        state: UpdateState::RollbackStarted,
+        started_at_ns: now_ns,
+        since_version: service.spec_version,
+        message: message.into(),
+        ..UpdateStatus::default()
+    });
+    Ok(service)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Annotations, ContainerSpec, TaskSpec, UpdateConfig};
+
+    fn spec(image: &str) -> ServiceSpec {
+        let container = ContainerSpec { image: image.into(), ..ContainerSpec::default() };
+        ServiceSpec {
+            annotations: Annotations { name: "web".into(), ..Annotations::default() },
+            task: TaskSpec { container, ..TaskSpec::default() },
+            ..ServiceSpec::default()
+        }
+    }
+
+    #[test]
+    fn the_same_again_ends_no_update_and_the_way_back_stays() {
+        for (state, kept) in [
+            (UpdateState::Paused, true),
+            (UpdateState::RollbackPaused, false),
+            (UpdateState::Updating, true),
+            (UpdateState::Completed, false),
+        ] {
+            let stored = Service {
+                id: "w".into(),
+                spec: spec("new"),
+                previous_spec: Some(spec("old")),
+                update_status: Some(UpdateStatus { state, ..UpdateStatus::default() }),
+                ..Service::default()
+            };
+            let same = respecified(&View::default(), &stored, spec("new"), 0);
+            assert_eq!(same.update_status.is_some(), kept, "{state:?}");
+            assert_eq!(same.previous_spec, Some(spec("old")));
+            let other = respecified(&View::default(), &stored, spec("newer"), 0);
+            let back = if state == UpdateState::Paused { "old" } else { "new" };
+            assert_eq!((other.update_status, other.previous_spec), (None, Some(spec(back))));
+        }
+    }
+
+    #[test]
+    fn a_canary_that_is_being_taken_back_is_no_way_back() {
+        let careful =
+            |image| ServiceSpec { update: Some(UpdateConfig { canary: 1, ..UpdateConfig::default() }), ..spec(image) };
+        let stored = Service {
+            spec: careful("good"),
+            previous_spec: Some(careful("bad")),
+            update_status: Some(UpdateStatus { state: UpdateState::RollbackStarted, ..UpdateStatus::default() }),
+            ..Service::default()
+        };
+        assert_eq!(respecified(&View::default(), &stored, careful("mended"), 0).previous_spec, Some(careful("good")));
+    }
+
+    #[test]
+    fn other_limits_for_following_the_load_take_no_task_away() {
+        let up_to = |max_replicas| ServiceSpec {
+            autoscale: Some(crate::model::Autoscale { min_replicas: 1, max_replicas, ..Default::default() }),
+            ..spec("web")
+        };
+        let autoscale = Some(AutoscaleStatus { replicas: 3, ..AutoscaleStatus::default() });
+        let stored = Service { spec: up_to(3), autoscale, ..Service::default() };
+        assert_eq!([4, 2].map(|most| respecified(&View::default(), &stored, up_to(most), 0).scaled(1)), [3, 2]);
+    }
+}
