@@ -57,6 +57,8 @@ fn a_job_runs_to_its_end_and_again_when_it_is_updated() {
     assert_eq!(done.iter().map(|task| task.name.as_str()).collect::<Vec<_>>(), ["sum.1", "sum.2", "sum.3"]);
     assert!(done.iter().all(|task| task.desired == "Complete" && task.current.starts_with("Complete ")), "{done:?}");
 
+    let planned = one.skep(&["service", "update", "--dry-run", "--label-add", "a=b", "sum"]);
+    assert!(planned.code == 0 && planned.stderr.contains("sum is a job: it runs again"), "{planned}");
     assert_eq!(last(&one.skep(&["service", "update", "--force", "sum"]).ok()), "job complete");
     let again = tasks(one, "sum");
     let shut_down = again.iter().filter(|task| task.desired == "Shutdown").count();

@@ -200,6 +200,7 @@ impl Swarm {
         // Another secret or config replaces tasks, too.
         self.try_plan(&mut plan).await?;
         plan.name_tasks(self.tasks_replaced_by(&plan.changed).await?);
+        plan.warnings.extend(plan.changed.values().filter_map(plan::runs_again));
         Ok(plan)
     }
 }

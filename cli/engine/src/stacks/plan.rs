@@ -223,6 +223,12 @@ impl Plan {
     }
 }
 
+/// What is to be said of a job that is updated, however little changes of it.
+pub(super) fn runs_again(spec: &ServiceSpec) -> Option<String> {
+    let name = spec.name.as_deref().unwrap_or_default();
+    (is_job(spec) && spec.schedule.is_none()).then(|| format!("{name} is a job: it runs again"))
+}
+
 fn is_job(spec: &ServiceSpec) -> bool {
     spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some()
 }
@@ -313,6 +319,7 @@ pub(super) fn text(spec: &BlobSpec) -> Value {
 pub(super) fn of_service(id: String, comparison: Comparison, warnings: Vec<String>) -> Plan {
     let name = comparison.before.name.clone().unwrap_or_default();
     let mut plan = Plan { warnings, ..Plan::default() };
+    plan.warnings.extend(runs_again(&comparison.after));
     match changed(name.clone(), comparison, Asked::Nothing) {
         Some((step, after)) => {
             plan.steps.push(step);
