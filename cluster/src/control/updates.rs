@@ -1,7 +1,7 @@
 //! What becomes of a service's update, and of its way back, when it gets another specification or is led forwards or back. Pure.
 //!
-//! Invariant: a rollback never leads to a specification that has failed its update or is an unpromoted canary's, whatever else is
-//! changed while that update waits.
+//! Invariant: while an update is paused by a failure, or has a canary that nobody has promoted, no change makes its specification
+//! the previous one.
 
 use super::spec;
 use crate::error::Error;

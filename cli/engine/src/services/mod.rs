@@ -231,7 +231,7 @@ impl Swarm {
             && spec.autoscale.is_none()
             && !edit.scales()
         {
-            // One that follows its load no longer keeps its tasks.
+            // One that stops following its load keeps the tasks that it has.
             mode.replicas = skep_cluster::model::Service::from(service.clone()).scaled(mode.replicas);
         }
         let turned_round = check::turned_round(spec).filter(|_| check::turned_round(&present).is_none());
