@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::services::counts;
 use crate::api::object_facts::Object;
 use crate::api::{SwarmEvent, TaskState};
-use crate::model::{Service, ServiceId, Task, is_dirty};
+use crate::model::{Service, ServiceId, Task};
 use crate::store::{View, converged};
 
 /// Since when services have been on their way, in nanoseconds since the epoch.
@@ -68,7 +68,7 @@ fn runs(view: &View, event: &SwarmEvent) -> bool {
 /// Whether as many tasks run as the service asks for, all of them as it says.
 fn is_there(view: &View, service: &Service) -> bool {
     let counts = counts(view, service);
-    let is_old = |task: &Task| is_dirty(service, task, view.nodes().get(&task.node_id).map(AsRef::as_ref));
+    let is_old = |task: &Task| view.is_dirty(service, task);
     counts.running == counts.desired && !view.tasks_of_service(&service.id).any(|task| task.is_up() && is_old(task))
 }
 

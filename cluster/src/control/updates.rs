@@ -7,7 +7,7 @@ use super::spec;
 use crate::error::Error;
 use crate::model::{
     AutoscaleStatus, BlobReference, Phase, Service, ServiceSpec, Task, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus,
-    is_dirty, replaces,
+    replaces,
 };
 use crate::store::View;
 
@@ -86,7 +86,7 @@ fn going_on(view: &View, stored: &Service, changed: &Service, has_failed: bool, 
             // Who needs more tasks after an update has failed needs such as work.
             let only_scales =
                 present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() } == *wanted;
-            let is_left = |task: &Task| is_dirty(changed, task, view.nodes().get(&task.node_id).map(AsRef::as_ref));
+            let is_left = |task: &Task| view.is_dirty(changed, task);
             let may_get_on = present.task != wanted.task
                 || view.tasks_of_service(&stored.id).any(|task| task.is_wanted() && is_left(task));
             if only_scales || !may_get_on {

@@ -10,7 +10,7 @@ use super::task::create;
 use super::{Context, shut_down};
 use crate::api::StoreAction;
 use crate::brain::IdSource;
-use crate::model::{Node, NodeAvailability, Service, Task, TaskState, constraints, is_dirty};
+use crate::model::{Node, NodeAvailability, Service, Task, TaskState, constraints};
 use crate::store::update;
 
 /// Tasks of a service that may be missing while nodes are drained, where it does not say.
@@ -105,10 +105,7 @@ pub(super) fn leave(
     // What was tried last instead of it has failed, perhaps.
     let tried =
         slot.tasks.iter().copied().filter(|other| other.age() > task.age()).max_by(|a, b| a.age().cmp(&b.age()));
-    let is_old = |task: &Task| {
-        let node = context.view.nodes().get(&task.node_id).map(AsRef::as_ref);
-        is_dirty(service, task, node)
-    };
+    let is_old = |task: &Task| context.view.is_dirty(service, task);
     let before = tried
         .filter(|tried| matches!(tried.state(), TaskState::Failed | TaskState::Rejected))
         // What an update that waits has tried in vain is not what leaves this node.

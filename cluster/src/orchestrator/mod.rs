@@ -182,8 +182,8 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
 
 /// Hands on to the tasks of a slot what they take over from the service while they run; whether there was anything.
 fn renew(context: &Context<'_>, service: &Service, slot: &slots::Slot<'_>, decision: &mut Decision) -> bool {
-    let node = |task: &Task| context.view.nodes().get(&task.node_id).map(AsRef::as_ref);
-    let unit: Vec<_> = slot.active().filter_map(|task| renewed(service, task, node(task))).map(store_update).collect();
+    let renewed = slot.active().filter_map(|task| renewed(service, task, context.view.node_of(task)));
+    let unit: Vec<_> = renewed.map(store_update).collect();
     let any = !unit.is_empty();
     if any {
         decision.changes.push(unit);

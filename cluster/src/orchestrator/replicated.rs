@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::slots::Slot;
 use super::{Context, Plan, set_desired};
 use crate::api::StoreAction;
-use crate::model::{Place, Service, Task, TaskState, is_dirty};
+use crate::model::{Place, Service, Task, TaskState};
 
 /// Keeps as many of the slots as a service with `replicas` in its specification has now, or adds what is missing.
 pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, slots: Vec<Slot<'a>>) -> Plan<'a> {
@@ -15,7 +15,7 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, 
     let mut removed = foreign;
     if kept.len() > replicas {
         let mut order = removal_order(&kept);
-        let is_old = |task: &Task| is_dirty(service, task, context.view.nodes().get(&task.node_id).map(AsRef::as_ref));
+        let is_old = |task: &Task| context.view.is_dirty(service, task);
         let is_proven = |&index: &usize| kept[index].is_running() && kept[index].head().is_some_and(is_old);
         // What an update that waits has made is never all that is left.
         if service.holds_back()

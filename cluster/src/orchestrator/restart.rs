@@ -15,8 +15,7 @@ use super::{Context, relocate, shut_down};
 use crate::api::StoreAction;
 use crate::brain::{Decision, IdSource};
 use crate::model::{
-    Mode, Node, NodeAvailability, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, is_dirty,
-    renewed,
+    Mode, Node, NodeAvailability, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, renewed,
 };
 use crate::store::update;
 
@@ -148,8 +147,8 @@ pub(super) fn step(
 /// now, or if it may have failed for want of what it has now.
 fn revived(context: &Context<'_>, service: &Service, slot: &Slot<'_>, ids: IdSource<'_>) -> Vec<StoreAction> {
     let Some(last) = slot.head().filter(|_| !service.spec.mode.is_job()) else { return Vec::new() };
-    let node = context.view.nodes().get(&last.node_id).map(AsRef::as_ref);
-    let Some(now) = renewed(service, last, node).filter(|_| !is_dirty(service, last, node)) else { return Vec::new() };
+    let now = renewed(service, last, context.view.node_of(last));
+    let Some(now) = now.filter(|_| !context.view.is_dirty(service, last)) else { return Vec::new() };
     let has_failed = matches!(last.state(), TaskState::Failed | TaskState::Rejected);
     let is_due = wants_restart(&now) && !wants_restart(last) || has_failed && now.spec.resources != last.spec.resources;
     let next = is_due.then(|| create(replacement(context, service, slot, &now, ids)));
@@ -206,8 +205,7 @@ pub(super) fn replacement(
     let moved = old.state() <= TaskState::Running || old.state() == TaskState::Orphaned;
     let mut task = new(context, service, &slot.place, true, ids);
     task.job_iteration = old.job_iteration;
-    let node = context.view.nodes().get(&old.node_id).map(AsRef::as_ref);
-    if service.holds_back() && is_dirty(service, old, node) {
+    if service.holds_back() && context.view.is_dirty(service, old) {
         // An update that waits spreads no further through restarts.
         task.spec.clone_from(&old.spec);
         task.spec_version = old.spec_version;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_common::duration::SECOND_NS;
 
-use crate::model::{Place, Service, Task, TaskState, is_dirty};
+use crate::model::{Place, Service, Task, TaskState};
 use crate::store::View;
 
 /// How long a replacement waits for the old task to stop, at least.
@@ -52,7 +52,7 @@ pub(crate) fn of_service<'a>(view: &'a View, service: &Service) -> Vec<Slot<'a>>
     for task in view.tasks_of_service(&service.id).filter(|t| t.desired_state < TaskState::Remove) {
         slots.entry(task.place()).or_default().push(task);
     }
-    let fits = |task: &Task| !is_dirty(service, task, view.nodes().get(&task.node_id).map(AsRef::as_ref));
+    let fits = |task: &Task| !view.is_dirty(service, task);
     slots
         .into_iter()
         .map(|(place, mut tasks)| {

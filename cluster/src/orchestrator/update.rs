@@ -12,8 +12,8 @@ use super::Context;
 use super::slots::Slot;
 use crate::brain::Decision;
 use crate::model::{
-    MONITOR_DEFAULT_NS, NodeAvailability, NodeId, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
-    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, is_dirty, replaces,
+    MONITOR_DEFAULT_NS, NodeAvailability, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
+    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, replaces,
 };
 use crate::store::View;
 
@@ -24,14 +24,15 @@ pub(crate) fn plan(
     slots: &[Slot<'_>],
     decision: &mut Decision,
 ) -> (BTreeSet<Place>, Option<Service>) {
-    let node = |id: &NodeId| context.view.nodes().get(id).map(AsRef::as_ref);
     // Its successor could not start: it has its turn when its node takes tasks again.
     let is_paused = |slot: &&Slot<'_>| match &slot.place {
-        Place::Node(id) => node(id).is_some_and(|node| node.spec.availability == NodeAvailability::Pause),
+        Place::Node(id) => {
+            context.view.nodes().get(id).is_some_and(|node| node.spec.availability == NodeAvailability::Pause)
+        }
         Place::Slot(_) => false,
     };
     let slots = || slots.iter().filter(|slot| !is_paused(slot));
-    let dirty = |slot: &Slot<'_>| slot.head().is_some_and(|task| is_dirty(service, task, node(&task.node_id)));
+    let dirty = |slot: &Slot<'_>| slot.head().is_some_and(|task| context.view.is_dirty(service, task));
     match service.phase() {
         Phase::Paused if service.update_state() == UpdateState::Canary => {
             // Slots come and go while it waits, the canary's among them: whoever decides has to know what is tried.

@@ -129,16 +129,25 @@ impl View {
         self.services_version
     }
 
+    /// The node that a task was given, while that is in the swarm.
+    pub(crate) fn node_of(&self, task: &Task) -> Option<&Node> {
+        self.nodes().get(&task.node_id).map(AsRef::as_ref)
+    }
+
+    /// [`is_dirty`], on the task's node as it is now.
+    pub(crate) fn is_dirty(&self, service: &Service, task: &Task) -> bool {
+        is_dirty(service, task, self.node_of(task))
+    }
+
     /// Whether a service's update is paused, and has not come through all the same: what failed once may run by now.
     pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
         let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
         // What fails again and again is up for a moment each time.
         let has_lasted = |task: &Task| now_ns.saturating_sub(task.status.running_at_ns) > monitor;
         let is_through = || {
-            let node = |task: &Task| self.nodes().get(&task.node_id).map(AsRef::as_ref);
             let mut wanted = self.tasks_of_service(&service.id).filter(|task| task.is_wanted()).peekable();
             wanted.peek().is_some()
-                && wanted.all(|task| task.is_up() && has_lasted(task) && !is_dirty(service, task, node(task)))
+                && wanted.all(|task| task.is_up() && has_lasted(task) && !self.is_dirty(service, task))
         };
         service.update_state() == UpdateState::Paused && !is_through()
     }
