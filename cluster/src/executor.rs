@@ -173,7 +173,8 @@ pub trait Executor: Send + Sync + 'static {
     /// What the node tells the managers about itself; overlays' packets come to it at `data_path_addr`.
     async fn describe(&self, data_path_addr: &str) -> Result<NodeDescription, ExecutorError>;
 
-    /// Makes the data plane as described. Called again with every change, never concurrently. Idempotent.
+    /// Makes the data plane as described. Called again with every change, never concurrently. Idempotent. Every ten seconds it
+    /// is called with the same once more, and is to put right what others have changed.
     ///
     /// A network that cannot be made stops no other: it is told in the result. An error concerns all of them.
     async fn configure_network(&self, network: &NodeNetwork) -> Result<Configured, ExecutorError>;

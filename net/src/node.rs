@@ -41,8 +41,9 @@ use crate::results::{NodeFailure, NodeReport};
 use crate::state::{NodeRecord, State};
 use crate::{amended, apply, files, firewalld, neighbours, netns, observe, plan, sysctl, turns, unplanned};
 
-/// Changes are made to what is known to be there for so long; then all of it is looked at, since others may have changed it.
-const TRUST: Duration = Duration::from_secs(10);
+/// Changes are made to what is known to be there for so long; then all of it is looked at, since others may have changed it. An agent
+/// has that done sooner, when no change waits for it.
+const TRUST: Duration = Duration::from_secs(30);
 
 /// What was applied last, and when all of it was looked at.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +18,7 @@ use crate::traces::{TRACED, traced};
 const SETTLE: Duration = Duration::from_millis(30);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// The data plane is looked through so often though nothing changed: what somebody else broke is repaired.
+/// The data plane is looked through so often, whatever changes between: what somebody else broke is repaired.
 const REPAIR: Duration = Duration::from_secs(10);
 
 /// What the node's data plane is like now.
@@ -51,6 +51,37 @@ pub(super) struct Wanted {
     pub set: Option<Set>,
 }
 
+/// When the executor is given the same once more, which has it look at everything. No change puts that off, and none waits for it
+/// that has come before.
+#[derive(Debug, Default)]
+struct Looks {
+    given: Option<Wanted>,
+    /// Of the next look; `None` during one.
+    due: Option<Instant>,
+    /// A change has ended after that time.
+    is_overdue: bool,
+}
+
+impl Looks {
+    /// What the executor is given in this turn.
+    fn next(&mut self, newest: impl FnOnce() -> Option<Wanted>) -> Option<Wanted> {
+        let next = if std::mem::take(&mut self.is_overdue) { self.given.clone() } else { newest() };
+        let is_same = self.given.iter().zip(&next).all(|(given, next)| Arc::ptr_eq(&given.network, &next.network));
+        if is_same {
+            self.due = None;
+        }
+        self.given.clone_from(&next);
+        next
+    }
+
+    /// How long it is from the end of a turn to the next look.
+    fn pause(&mut self, ended: Instant) -> Duration {
+        let pause = self.due.get_or_insert(ended + REPAIR).saturating_duration_since(ended);
+        self.is_overdue = pause.is_zero();
+        pause
+    }
+}
+
 /// Applies what comes in `wanted` until `stop`, and tells in `carried` what has been applied.
 pub(super) async fn run(
     executor: Arc<dyn Executor>,
@@ -64,8 +95,10 @@ pub(super) async fn run(
     let mut made: Option<Arc<NodeNetwork>> = None;
     // What could not be done the last time.
     let mut lasting: Option<String> = None;
+    let mut looks = Looks::default();
     loop {
-        let (newest, begun) = (wanted.borrow_and_update().clone(), clock.instant());
+        let begun = clock.instant();
+        let newest = looks.next(|| wanted.borrow_and_update().clone());
         let is_made = |newest: &Wanted| made.as_ref().is_some_and(|made| Arc::ptr_eq(made, &newest.network));
         let is_news = newest.as_ref().is_some_and(|newest| !is_made(newest));
         if let Some(newest) = newest.as_ref().filter(|_| is_news) {
@@ -101,7 +134,7 @@ pub(super) async fn run(
                     });
                     retry = if trouble.is_some() { (retry * 2).min(RETRY_MAX) } else { RETRY_MIN };
                     lasting = trouble;
-                    if lasting.is_some() { retry } else { REPAIR }
+                    if lasting.is_some() { retry } else { Duration::MAX }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "the node's networks could not be configured");
@@ -117,10 +150,12 @@ pub(super) async fn run(
             },
         };
         let ended = clock.instant();
+        let pause = looks.pause(ended).min(pause);
         tokio::select! {
             () = stop.cancelled() => return,
             () = clock.sleep(pause) => continue,
-            changed = wanted.changed() => if changed.is_err() { return },
+            // What has come is left for the turn after the look.
+            changed = wanted.changed(), if !looks.is_overdue => if changed.is_err() { return },
         }
         if let Some(rest) = SETTLE.checked_sub(clock.instant().saturating_duration_since(ended)) {
             clock.sleep(rest).await;
@@ -143,12 +178,15 @@ mod tests {
     use super::*;
     use crate::executor::{Controller, ExecutorError};
     use crate::model::{AssignedNetwork, NetworkTables, NodeDescription, Task, TaskId};
+    use crate::sim::managers::VirtualClock;
 
     /// A machine on which the network `broken` cannot be made at the first attempt, or never.
     #[derive(Default)]
     struct Machine {
         attempts: std::sync::Mutex<u32>,
         never: bool,
+        /// How often it was given what it had been given last, and that.
+        looks: std::sync::Mutex<(u32, NodeNetwork)>,
     }
 
     #[async_trait]
@@ -157,7 +195,9 @@ mod tests {
             Ok(NodeDescription::default())
         }
 
-        async fn configure_network(&self, _network: &NodeNetwork) -> Result<Configured, ExecutorError> {
+        async fn configure_network(&self, network: &NodeNetwork) -> Result<Configured, ExecutorError> {
+            let mut looks = self.looks.lock().unwrap();
+            *looks = (looks.0 + u32::from(looks.1 == *network), network.clone());
             let mut attempts = self.attempts.lock().unwrap();
             *attempts += 1;
             let reason = "File exists".to_owned();
@@ -234,5 +274,28 @@ mod tests {
         assert!(second.missing.is_empty());
         stop.cancel();
         running.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_put_no_look_off() {
+        for apart in [Duration::from_secs(9), SETTLE / 2] {
+            let (wanting, receiver) = watch::channel(None);
+            let (stop, clock) = (CancellationToken::new(), Arc::new(VirtualClock::new()));
+            let machine = Arc::new(Machine { attempts: 1.into(), ..Machine::default() });
+            let surroundings = Surroundings { clock: clock.clone(), ..Surroundings::system() };
+            let carried = watch::Sender::default();
+            let running = tokio::spawn(run(machine.clone(), surroundings.clone(), receiver, carried, stop.clone()));
+            let last = (0..).take_while(|number| apart * *number < REPAIR * 7 / 2).last().unwrap();
+            for number in 0..=last {
+                let network = NodeNetwork { data_path_addr: number.to_string(), ..NodeNetwork::default() };
+                wanting.send(Some(Wanted { network: Arc::new(network), set: None })).unwrap();
+                surroundings.clock.sleep(apart).await;
+            }
+            surroundings.clock.sleep(SETTLE * 2).await;
+            stop.cancel();
+            running.await.unwrap();
+            let (looks, given) = machine.looks.lock().unwrap().clone();
+            assert_eq!((looks, given.data_path_addr), (3, last.to_string()), "with changes every {apart:?}");
+        }
     }
 }
