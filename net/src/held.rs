@@ -30,6 +30,12 @@ impl HeldPorts {
         self.seen.retain(|port| wanted.contains(port));
     }
 
+    /// Lets go of one.
+    pub fn release(&mut self, port: &HostPort) {
+        self.held.remove(port);
+        self.seen.remove(port);
+    }
+
     /// Whether it has a port, at whatever address.
     #[must_use]
     pub fn has(&self, port: u16, protocol: PortProtocol) -> bool {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use skep_cluster::model::ListenedPort;
 use skep_common::sockets::{is_listened_on, listened_ports};
-use skep_net::{NodeIntent, PortProtocol, PublishedPort};
+use skep_net::{HeldPorts, HostPort, NodeIntent, PortProtocol, PublishedPort};
 
 use super::Machine;
 use super::network::mesh_ports;
@@ -24,12 +24,12 @@ const TOLD_MAX: usize = 200;
 /// Takes the ports of the routing mesh. Where a program listens for others, the port is left to it, and out of the intent.
 /// Returns the ports of programs that hear only this machine, and now nobody.
 pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Port> {
-    let wanted = mesh_ports(intent);
-    let taken = {
-        let mut held = machine.ports();
-        held.retain(&wanted);
-        held.take(&wanted)
+    let before = {
+        let mut known = machine.networks();
+        // A port that is left to a program is asked for each time: it may have ended.
+        known.settled.replace(intent.clone()).filter(|_| known.listened.is_empty())
     };
+    let taken = take(&mut machine.ports(), intent, before.as_ref());
     let mut taken: BTreeSet<Port> = taken.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
     if !taken.is_empty() {
         let own = of_containers(machine);
@@ -43,6 +43,21 @@ pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Por
         tracing::warn!(port, %protocol, "a program of this node listens on a published port, and keeps it: no service is there");
     }
     others
+}
+
+/// Returns the ports that others have. Where backends or services have changed since `before`, only the ports that differ are
+/// looked at.
+fn take(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) -> Vec<HostPort> {
+    let Some(before) = before.filter(|before| before.networks == intent.networks && *before != intent) else {
+        let wanted = mesh_ports(intent, &intent.services);
+        held.retain(&wanted);
+        return held.take(&wanted);
+    };
+    let (old, new): (Vec<_>, Vec<_>) = intent.services.since(&before.services).unzip();
+    let (old, new) = (mesh_ports(before, old.into_iter().flatten()), mesh_ports(intent, new.into_iter().flatten()));
+    let staying: BTreeSet<&HostPort> = new.iter().collect();
+    old.iter().filter(|port| !staying.contains(port)).for_each(|port| held.release(port));
+    held.take(&new)
 }
 
 fn leave_out(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
@@ -105,33 +120,53 @@ fn of_containers(machine: &Machine) -> BTreeSet<Port> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use std::net::{IpAddr, Ipv4Addr, TcpListener};
 
     use skep_net::{Balance, NetworkId, ServiceId, ServiceIntent};
 
     use super::*;
 
-    #[test]
-    fn a_port_at_which_a_program_listens_leads_to_no_service() {
-        let port = |published| PublishedPort {
-            host_ip: None,
-            published,
-            target: 80,
-            protocol: PortProtocol::Tcp,
-            masquerade: false,
-        };
-        let mut intent = NodeIntent::new("n", Ipv4Addr::LOCALHOST);
-        intent.services.insert(ServiceIntent {
-            id: ServiceId::new("web").unwrap(),
-            name: "web".to_owned(),
+    fn port(published: u16) -> PublishedPort {
+        PublishedPort { host_ip: None, published, target: 80, protocol: PortProtocol::Tcp, masquerade: false }
+    }
+
+    fn service(name: &str, ports: Vec<PublishedPort>) -> ServiceIntent {
+        ServiceIntent {
+            id: ServiceId::new(name).unwrap(),
+            name: name.to_owned(),
             aliases: Vec::new(),
             network: NetworkId::new("ingress").unwrap(),
             vip: None,
             balance: Balance::default(),
             idle_seconds: None,
-            ports: vec![port(22), port(8080)],
-        });
+            ports,
+        }
+    }
+
+    #[test]
+    fn a_port_at_which_a_program_listens_leads_to_no_service() {
+        let mut intent = NodeIntent::new("n", Ipv4Addr::LOCALHOST);
+        intent.services.insert(service("web", vec![port(22), port(8080)]));
         leave_out(&mut intent, &[(PortProtocol::Tcp, 22), (PortProtocol::Udp, 8080)].into());
         assert_eq!(intent.services.iter().next().unwrap().ports, [port(8080)]);
+    }
+
+    #[test]
+    fn a_change_concerns_its_own_ports_and_a_look_all() {
+        let program = TcpListener::bind((Ipv4Addr::new(127, 0, 4, 1), 0)).unwrap();
+        let number = program.local_addr().unwrap().port();
+        let address = |last| IpAddr::from([127, 0, 4, last]);
+        let at = |last| PublishedPort { host_ip: Some(address(last)), ..port(number) };
+        let is_free = |last| TcpListener::bind((address(last), number)).is_ok();
+        let (mut held, mut before) = (HeldPorts::default(), NodeIntent::new("n", Ipv4Addr::LOCALHOST));
+        before.services.extend([service("a", vec![at(1)]), service("b", vec![at(2), at(3)])]);
+        let taken = [(address(1), number, PortProtocol::Tcp)];
+        assert_eq!(take(&mut held, &before, None), taken);
+
+        let mut after = before.clone();
+        after.services.extend([service("b", Vec::new()), service("c", vec![at(3), at(4)])]);
+        assert_eq!(take(&mut held, &after, Some(&before)), []);
+        assert_eq!([2, 3, 4].map(is_free), [true, false, false]);
+        assert_eq!(take(&mut held, &after, Some(&after)), taken);
     }
 }

@@ -39,7 +39,7 @@ use skep_cluster::model::{
 use skep_common::at_once;
 use skep_common::limits::NANO_CPUS_PER_CPU;
 use skep_common::procfs::{self, processor_count};
-use skep_net::HeldPorts;
+use skep_net::{HeldPorts, NodeIntent};
 use skep_runtime::kernel::cgroup;
 use skep_runtime::{RemoveOptions, Runtime, UsageSample};
 use tokio::sync::Notify;
@@ -135,6 +135,8 @@ struct Networks {
     clashing: BTreeSet<u32>,
     /// Those of which the managers were told.
     taken: BTreeSet<u32>,
+    /// For which the mesh's ports were taken last.
+    settled: Option<NodeIntent>,
     /// Published ports that are left to programs of this machine.
     listened: BTreeSet<listeners::Port>,
     /// Those that are left to single containers.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
@@ -132,14 +133,17 @@ pub(super) fn make_own(net: &Net, assigned: &[AssignedNetwork]) -> HashMap<model
     missing.filter_map(|network| Some((network.id.clone(), make(network).err()?))).collect()
 }
 
-/// Where this node is entered for services.
-pub(super) fn mesh_ports(intent: &NodeIntent) -> Vec<HostPort> {
+/// Where this node is entered for these services of the intent.
+pub(super) fn mesh_ports<'a>(
+    intent: &NodeIntent,
+    services: impl IntoIterator<Item = &'a Arc<ServiceIntent>>,
+) -> Vec<HostPort> {
     let has_ipv6 = intent.networks.iter().any(|network| network.ingress && network.ipv6_subnet.is_some());
     let everywhere = || {
         let ipv6 = has_ipv6.then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         std::iter::once(IpAddr::V4(Ipv4Addr::UNSPECIFIED)).chain(ipv6).collect()
     };
-    let ports = intent.services.iter().flat_map(|service| &service.ports);
+    let ports = services.into_iter().flat_map(|service| &service.ports);
     let held = ports.flat_map(|port| {
         let hosts: Vec<IpAddr> = port.host_ip.map_or_else(everywhere, |address| vec![address]);
         hosts.into_iter().map(|host| (host, port.published, port.protocol))
@@ -333,8 +337,6 @@ fn overlay_service(service: &NetworkService) -> Result<ServiceIntent, ExecutorEr
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::sync::Arc;
-
     use skep_cluster::model::NetworkTables;
 
     use super::super::LACKED_MAX;
