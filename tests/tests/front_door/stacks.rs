@@ -624,6 +624,9 @@ fn a_deploy_leads_to_what_its_file_says_whatever_was_before() {
     for _ in 0..2 {
         deploy().fails_saying(1, &["the job failed"]);
     }
+    stack.file("compose.yaml", &job.replace("{mode:", "{labels: {a: b}, mode:"));
+    let planned = stack.run(&["stack", "plan", "-c", "compose.yaml", "app"]);
+    assert!(planned.stderr.contains("app_job is a job: it runs again"), "{planned}");
 
     let twice = "services: {web: {image: nginx, networks: [a, b]}}\nnetworks:\n  a: &pool\n    \
                  ipam: {config: [{subnet: 10.9.0.0/24}]}\n  b: *pool\n";
