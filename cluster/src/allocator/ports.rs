@@ -1,6 +1,6 @@
 //! Published ports of the routing mesh: one owner for each protocol and number in the whole swarm.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{PortConfig, PortProtocol, Service, ServiceId};
 use crate::store::View;
@@ -8,33 +8,39 @@ use crate::store::View;
 /// Ports given to services that ask for none in particular.
 pub(crate) const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
 
-/// Which service has which (protocol, port): (id, name).
+/// A protocol and a number.
+type Port = (PortProtocol, u32);
+
+/// Which service has which port: (id, name).
 #[derive(Debug)]
 pub(crate) struct Ports<'a> {
-    owners: BTreeMap<(PortProtocol, u32), (ServiceId, String)>,
+    owners: BTreeMap<Port, (ServiceId, String)>,
+    /// Those that tasks have on their own nodes, where the mesh would take their clients.
+    of_hosts: BTreeSet<Port>,
     view: &'a View,
 }
 
-/// The committed port for what the specification asks.
-fn allocated(spec: &PortConfig, service: &Service) -> Option<u32> {
+/// The committed ports that are as the specification asks.
+fn allocated(spec: &PortConfig, service: &Service) -> impl Iterator<Item = u32> {
     let ports = service.allocated_ports().iter().filter(|p| p.is_ingress() && p.published_port != 0);
-    let same = |p: &&PortConfig| {
+    let same = move |p: &&PortConfig| {
         (&p.name, p.protocol, p.target_port) == (&spec.name, spec.protocol, spec.target_port)
             && (spec.published_port == 0 || spec.published_port == p.published_port)
     };
-    ports.into_iter().find(same).map(|p| p.published_port)
+    ports.filter(same).map(|p| p.published_port)
 }
 
 impl<'a> Ports<'a> {
     /// What `services` (without those to be deleted) hold already.
     pub(crate) fn new<'s>(view: &'a View, services: impl Iterator<Item = &'s Service>) -> Self {
-        let mut ports = Self { owners: BTreeMap::new(), view };
+        let mut ports = Self { owners: BTreeMap::new(), of_hosts: BTreeSet::new(), view };
         for service in services {
             for port in service.ingress_ports() {
-                if let Some(number) = allocated(port, service) {
+                for number in allocated(port, service) {
                     ports.owners.entry((port.protocol, number)).or_insert_with(|| owner(service));
                 }
             }
+            ports.of_hosts.extend(service.spec.endpoint.host_ports());
         }
         ports
     }
@@ -45,18 +51,19 @@ impl<'a> Ports<'a> {
     /// In words for the user, if a port is taken or none is left.
     pub(crate) fn resolve(&mut self, service: &Service) -> Result<Vec<PortConfig>, String> {
         let mut resolved = Vec::new();
-        let mut dynamic: Vec<u32> = Vec::new();
-        for port in &service.spec.endpoint.ports {
+        let asked = &service.spec.endpoint.ports;
+        // A number that the user names is never that of a port for which he has named none.
+        let mut own: BTreeSet<Port> = asked.iter().map(|port| (port.protocol, port.published_port)).collect();
+        for port in asked {
             let mut port = port.clone();
             if port.is_ingress() {
-                let number = match allocated(&port, service).filter(|n| !dynamic.contains(n)) {
+                let kept = allocated(&port, service).find(|number| !own.contains(&(port.protocol, *number)));
+                let number = match kept {
                     Some(number) => number,
                     None if port.published_port != 0 => port.published_port,
-                    None => self.free(port.protocol)?,
+                    None => self.free(port.protocol, &own)?,
                 };
-                if port.published_port == 0 {
-                    dynamic.push(number);
-                }
+                own.insert((port.protocol, number));
                 let owner = self.owners.entry((port.protocol, number)).or_insert_with(|| owner(service));
                 if owner.0 != service.id {
                     return Err(format!(
@@ -71,12 +78,13 @@ impl<'a> Ports<'a> {
         Ok(resolved)
     }
 
-    fn free(&self, protocol: PortProtocol) -> Result<u32, String> {
+    fn free(&self, protocol: PortProtocol, own: &BTreeSet<Port>) -> Result<u32, String> {
         // Where a node's own program listens, the service would not be reached on every node.
         let is_listened_at = |number| self.view.nodes().values().any(|node| node.listens_at(protocol, number));
+        let is_taken = |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || own.contains(&port);
         let mut range = DYNAMIC_PORTS;
         range
-            .find(|number| !self.owners.contains_key(&(protocol, *number)) && !is_listened_at(*number))
+            .find(|number| !is_taken((protocol, *number)) && !is_listened_at(*number))
             .ok_or_else(|| "all dynamic ports (30000-32767) are in use: publish on a certain port".to_owned())
     }
 }
@@ -89,7 +97,7 @@ fn owner(service: &Service) -> (ServiceId, String) {
 mod tests {
     use super::*;
     use crate::api::StoreTransaction;
-    use crate::model::{EndpointSpec, ListenedPort, NetworkReport, Node, ServiceSpec};
+    use crate::model::{Endpoint, EndpointSpec, ListenedPort, NetworkReport, Node, PublishMode, ServiceSpec};
     use crate::store::create;
 
     #[test]
@@ -103,5 +111,38 @@ mod tests {
         let spec = ServiceSpec { endpoint, ..ServiceSpec::default() };
         let resolved = Ports::new(&view, std::iter::empty()).resolve(&Service { spec, ..Service::default() });
         assert_eq!(resolved.unwrap()[0].published_port, 30001);
+    }
+
+    /// Ports are (published, target).
+    fn service(id: &str, asked: &[(u32, u32)], given: &[(u32, u32)]) -> Service {
+        let port = |&(published_port, target_port)| PortConfig { published_port, target_port, ..PortConfig::default() };
+        let endpoint = EndpointSpec { ports: asked.iter().map(port).collect(), ..EndpointSpec::default() };
+        let given = Endpoint { ports: given.iter().map(port).collect(), ..Endpoint::default() };
+        let spec = ServiceSpec { endpoint, ..ServiceSpec::default() };
+        Service { id: id.into(), spec, endpoint: Some(given), ..Service::default() }
+    }
+
+    fn numbers(asking: &Service, others: &[Service]) -> Vec<u32> {
+        let resolved = Ports::new(&View::default(), others.iter().chain([asking])).resolve(asking).unwrap();
+        resolved.iter().map(|port| port.published_port).collect()
+    }
+
+    #[test]
+    fn a_service_has_no_number_twice() {
+        let both = [(8080, 80), (0, 80)];
+        assert_eq!(numbers(&service("s", &both, &[(8080, 80)]), &[]), [8080, 30000]);
+        assert_eq!(numbers(&service("s", &both, &[(8080, 80), (30007, 80)]), &[]), [8080, 30007]);
+        assert_eq!(numbers(&service("s", &both, &[(8080, 80), (8080, 80)]), &[]), [8080, 30000]);
+        for given in [&[][..], &[(30000, 80)]] {
+            assert_eq!(numbers(&service("s", &[(0, 80), (30000, 81)], given), &[]), [30001, 30000]);
+        }
+    }
+
+    #[test]
+    fn no_port_is_given_out_that_another_service_has_in_any_way() {
+        let mut of_host = service("host", &[(30002, 80)], &[]);
+        of_host.spec.endpoint.ports[0].publish_mode = PublishMode::Host;
+        let twice = service("twice", &[(0, 80), (0, 80)], &[(30000, 80), (30001, 80)]);
+        assert_eq!(numbers(&service("s", &[(0, 80)], &[]), &[of_host, twice]), [30003]);
     }
 }
