@@ -16,15 +16,20 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, no
     let has_failed = view.has_failed_update(stored, now_ns);
     let mut service = Service { spec: wanted, spec_version: view.version() + 1, ..stored.clone() };
     let (present, wanted) = (&stored.spec, &service.spec);
-    let redeploys = replaces(present, wanted);
+    let redeploys = redeploys(view, stored, &service);
     let is_unproved = has_failed || has_unpromoted_canary(stored);
     match &stored.previous_spec {
         // Back from an update leads what it has not finished, and not what else is changed meanwhile.
         Some(before) if is_unproved || stored.phase() != Phase::Idle && !redeploys => {
-            let mut back =
-                ServiceSpec { task: before.task.clone(), endpoint: before.endpoint.clone(), ..wanted.clone() };
+            let mut back = before.clone();
+            carry(&mut back.mode, &present.mode, &wanted.mode);
             if !redeploys {
                 keep_on_the_way_back(&mut back, present, wanted);
+                let settled = with_settings(back.clone(), present, wanted);
+                // They may need something of the update's, a limit or a volume.
+                if settled != back && spec::check_service(view, &mut settled.clone(), Some(&stored.id)).is_ok() {
+                    back = settled;
+                }
             }
             service.previous_spec = Some(back);
         }
@@ -46,6 +51,41 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, no
     // Clients would take the end of the last update for the end of a new one.
     let update_status = if redeploys { None } else { going_on(view, stored, &service, has_failed, now_ns) };
     Service { update_status, ..service }
+}
+
+/// Whether a change begins another update. Beside one that is not through, another placement does only if a task has to go for it.
+fn redeploys(view: &View, stored: &Service, changed: &Service) -> bool {
+    if stored.phase() == Phase::Idle {
+        return replaces(&stored.spec, &changed.spec);
+    }
+    let mut placed_alike = changed.spec.clone();
+    placed_alike.task.placement.clone_from(&stored.spec.task.placement);
+    let has_to_go = |task: &Task| task.is_wanted() && !view.is_dirty(stored, task) && view.is_dirty(changed, task);
+    replaces(&stored.spec, &placed_alike)
+        || placed_alike != changed.spec && view.tasks_of_service(&stored.id).any(|task| has_to_go(task))
+}
+
+/// Gives the way back a setting that is changed now.
+fn carry<T: PartialEq + Clone>(back: &mut T, present: &T, wanted: &T) {
+    if present != wanted {
+        back.clone_from(wanted);
+    }
+}
+
+/// The way back with those of the service's own settings that are changed beside an update. What the update has changed is taken back.
+fn with_settings(mut back: ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) -> ServiceSpec {
+    carry(&mut back.update, &present.update, &wanted.update);
+    carry(&mut back.rollback, &present.rollback, &wanted.rollback);
+    carry(&mut back.autoscale, &present.autoscale, &wanted.autoscale);
+    carry(&mut back.rebalance, &present.rebalance, &wanted.rebalance);
+    carry(&mut back.rebalance_parallelism, &present.rebalance_parallelism, &wanted.rebalance_parallelism);
+    carry(&mut back.after, &present.after, &wanted.after);
+    carry(&mut back.volume_affinity, &present.volume_affinity, &wanted.volume_affinity);
+    let (had, has) = (&present.annotations.labels, &wanted.annotations.labels);
+    let labels = &mut back.annotations.labels;
+    labels.retain(|key, _| has.contains_key(key) || !had.contains_key(key));
+    labels.extend(has.clone().into_iter().filter(|(key, value)| had.get(key) != Some(value)));
+    back
 }
 
 /// Whether its update, under way or paused, has a canary that nobody has promoted.
@@ -78,23 +118,22 @@ fn keep_on_the_way_back(back: &mut ServiceSpec, present: &ServiceSpec, wanted: &
 fn going_on(view: &View, stored: &Service, changed: &Service, has_failed: bool, now_ns: i64) -> Option<UpdateStatus> {
     let (status, present, wanted) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
+    // Who needs more tasks after an update has failed needs such as work.
+    let only_scales = present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() } == *wanted;
+    let has_old_tasks =
+        || view.tasks_of_service(&stored.id).any(|task| task.is_wanted() && view.is_dirty(changed, task));
     match status.state {
         // The canaries that there are count.
         UpdateState::Canary if canary(present) != canary(wanted) => Some(UpdateStatus { state, message, ..status }),
         UpdateState::Canary | UpdateState::Updating | UpdateState::RollbackStarted => Some(status),
         UpdateState::Paused if has_failed => {
-            // Who needs more tasks after an update has failed needs such as work.
-            let only_scales =
-                present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() } == *wanted;
-            let is_left = |task: &Task| view.is_dirty(changed, task);
-            let may_get_on = present.task != wanted.task
-                || view.tasks_of_service(&stored.id).any(|task| task.is_wanted() && is_left(task));
-            if only_scales || !may_get_on {
+            if only_scales || present.task == wanted.task && !has_old_tasks() {
                 return Some(status);
             }
             let since_version = changed.spec_version;
-            Some(UpdateStatus { state, message, started_at_ns: now_ns, since_version, ..UpdateStatus::default() })
+            Some(UpdateStatus { state, message, started_at_ns: now_ns, completed_at_ns: 0, since_version, ..status })
         }
+        UpdateState::RollbackPaused if only_scales && has_old_tasks() => Some(status),
         _ => None,
     }
 }
@@ -107,7 +146,11 @@ fn canary(spec: &ServiceSpec) -> u64 {
 pub(super) fn promoted(stored: &Service) -> Result<Service, Error> {
     let status = stored.update_status.clone().filter(|_| stored.canary().is_some()).ok_or_else(|| {
         let name = stored.name();
-        Error::conflict(format!("service {name} has no canary to promote: `service update --update-canary` makes one"))
+        let remedy = match stored.update_state() {
+            UpdateState::Paused => "its update has failed, and `service update` takes it up",
+            _ => "`service update --update-canary` makes one",
+        };
+        Error::conflict(format!("service {name} has no canary to promote: {remedy}"))
     })?;
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.into());
     let status = UpdateStatus { state, message, promoted: true, ..status };
@@ -145,6 +188,9 @@ pub(super) fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &
         true => (None, 0),
         false => (Some(stored.spec.clone()), stored.spec_version),
     };
+    if previous.mode != stored.spec.mode || previous.autoscale.is_none() {
+        service.autoscale = None;
+    }
     service.spec = previous;
     service.spec_version = view.version() + 1;
     service.update_status = Some(UpdateStatus {

@@ -70,6 +70,10 @@ struct Progress<'a> {
     slot: &'a Slot<'a>,
     dirty: bool,
     attempted: bool,
+    /// It is up to date by a task that is newer than the way back, also if that was made before the update was taken up again.
+    is_canary: bool,
+    /// What an update made before it was taken up again keeps failing.
+    is_doubted: bool,
     /// First attempt that ended too soon.
     failure: Option<&'a Task>,
     /// It occupies a place of the parallelism; until when, if known.
@@ -113,15 +117,18 @@ impl<'a> Progress<'a> {
         };
         let is_busy = updates && busy_until.is_none_or(|until| until > context.now_ns);
         // A paused update that is taken up costs no other task while what it has made before keeps failing.
-        let pauses =
-            service.update_state() == UpdateState::Updating && config.failure_action == UpdateFailureAction::Pause;
-        let head = slot.head().filter(|_| pauses && !dirty && failure.is_none());
+        let heeds_failures =
+            service.update_state() == UpdateState::Updating && config.failure_action != UpdateFailureAction::Continue;
+        let head = slot.head().filter(|_| heeds_failures && !dirty && failure.is_none());
         let doubted = head.and_then(|head| in_doubt(slot, head, monitor, context.now_ns));
         let settled_at = if updates { settled_at } else { Some(settled_at.unwrap_or(0)) };
+        let is_new = |head: &Task| service.previous_spec.is_some() && head.spec_version > service.previous_spec_version;
         Progress {
             slot,
             dirty,
             attempted: !attempts.is_empty(),
+            is_canary: !dirty && (!attempts.is_empty() || slot.head().is_some_and(is_new)),
+            is_doubted: doubted.is_some(),
             failure,
             busy: is_busy.then_some(busy_until).or(doubted),
             settled_at: doubted.map_or(settled_at, |until| Some(until?.max(settled_at?))),
@@ -250,6 +257,8 @@ fn advance(
     decision: &mut Decision,
 ) -> (BTreeSet<Place>, Option<Service>) {
     let mut places = match usize::try_from(config.parallelism) {
+        // All at once would be all that still work.
+        Ok(0) if progress.iter().any(|p| p.is_doubted) => 0,
         Ok(0) | Err(_) => usize::MAX,
         Ok(places) => places,
     };
@@ -265,7 +274,7 @@ fn advance(
         return finish(context, service, progress, rollback, decision);
     }
     if let Some(canary) = service.canary().filter(|_| !rollback) {
-        let made = progress.iter().filter(|p| p.attempted && !p.dirty).count();
+        let made = progress.iter().filter(|p| p.is_canary).count();
         if made >= canary {
             return (BTreeSet::new(), wait_for_promotion(context, service, progress, decision));
         }
@@ -290,7 +299,7 @@ fn wait_for_promotion(
     progress: &[Progress<'_>],
     decision: &mut Decision,
 ) -> Option<Service> {
-    let canary = || progress.iter().filter(|p| p.attempted && !p.dirty);
+    let canary = || progress.iter().filter(|p| p.is_canary);
     let settled_at = canary().map(|p| p.settled_at).collect::<Option<Vec<i64>>>()?.into_iter().max()?;
     if settled_at > context.now_ns {
         decision.wake(settled_at);

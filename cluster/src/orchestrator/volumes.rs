@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 
 use super::Context;
 use super::slots::Slot;
-use crate::model::{Place, Service};
+use crate::model::{Phase, Place, Service, Task};
 
 /// The service with the nodes of its volumes, if what it says of them is not what is so. A node that was removed has none.
 pub(super) fn settled(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
     let known = &service.volume_nodes;
     if !service.spec.volume_affinity {
-        return (!known.is_empty()).then(|| Service { volume_nodes: BTreeMap::new(), ..service.clone() });
+        let volume_nodes = for_the_way_back(service, slots);
+        return (volume_nodes != *known).then(|| Service { volume_nodes, ..service.clone() });
     }
     let is_there = |node: &str| context.view.nodes().contains_key(node);
     let found = slots.iter().filter(|_| service.keeps_to_volumes()).filter_map(|slot| {
         let Place::Slot(number) = slot.place else { return None };
         let is_known = known.get(&number).is_some_and(|node| is_there(node));
-        let last = slot.tasks.iter().rev().filter(|_| !is_known);
-        let last = last.copied().find(|task| task.has_started() && is_there(&task.node_id))?;
+        let last = writers(slot).filter(|_| !is_known).find(|task| is_there(&task.node_id))?;
         Some((number, last.node_id.to_string()))
     });
     let found: Vec<_> = found.collect();
@@ -30,4 +30,26 @@ pub(super) fn settled(context: &Context<'_>, service: &Service, slots: &[Slot<'_
     volume_nodes.retain(|_, node| is_there(node));
     volume_nodes.extend(found);
     Some(Service { volume_nodes, ..service.clone() })
+}
+
+/// The tasks of a slot that may have written to its volumes, the newest first.
+fn writers<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Task> {
+    slot.tasks.iter().rev().copied().filter(|task| task.has_started() && task.spec.has_volumes())
+}
+
+/// Where the volumes are if the change is taken back that has let the tasks go. Once that is through, those count that a task has
+/// written to since.
+fn for_the_way_back(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<u64, String> {
+    if !service.previous_spec.as_ref().is_some_and(|previous| previous.volume_affinity) {
+        return BTreeMap::new();
+    }
+    let mut known = service.volume_nodes.clone();
+    for slot in slots.iter().filter(|_| service.phase() == Phase::Idle) {
+        if let (Place::Slot(number), Some(last)) = (&slot.place, writers(slot).next())
+            && known.get(number).is_some_and(|node| last.node_id != node.as_str())
+        {
+            known.remove(number);
+        }
+    }
+    known
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::model::{NodeAvailability, UpdateConfig, UpdateState};
+use crate::model::{NodeAvailability, ServiceSpec, UpdateConfig, UpdateState};
 
 /// Four tasks of v1 and a canary of v2.
 fn with_canary() -> World {
@@ -119,4 +119,67 @@ fn a_canary_is_not_all_that_scaling_leaves() {
     world.update_service("s", scale(1)).unwrap();
     world.ticks(20);
     check(&world, UpdateState::Canary, 1, 0);
+}
+
+fn constrained(rule: &'static str) -> impl Fn(&mut ServiceSpec) {
+    move |spec| spec.task.placement.constraints.push(rule.to_owned())
+}
+
+#[test]
+fn another_placement_makes_no_further_canary() {
+    let mut world = with_canary();
+    for rule in ["node.id!=a", "node.id!=b", "node.id!=c"] {
+        world.update_service("s", constrained(rule)).unwrap();
+        world.ticks(20);
+        check(&world, UpdateState::Canary, 3, 1);
+    }
+}
+
+#[test]
+fn another_placement_keeps_the_way_back_of_what_was_promoted() {
+    let mut world = with_canary();
+    world.promote_service("s").unwrap();
+    world.update_service("s", constrained("node.id!=a")).unwrap();
+    world.abort_service("s").unwrap();
+    world.ticks(40);
+    check(&world, UpdateState::RollbackCompleted, 4, 0);
+}
+
+#[test]
+fn a_canary_that_runs_after_a_failure_is_the_canary_when_the_update_is_taken_up() {
+    let mut world = with_canary();
+    world.abort_service("s").unwrap();
+    world.ticks(20);
+    world.set_fate("v2", Fate::FailsToStart);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(10);
+    world.set_fate("v2", Fate::Runs);
+    world.ticks(60);
+    check(&world, UpdateState::Paused, 3, 1);
+    world.update_service("s", |_| {}).unwrap();
+    world.ticks(20);
+    check(&world, UpdateState::Canary, 3, 1);
+}
+
+#[test]
+fn all_of_an_update_is_taken_back_and_nothing_that_was_changed_beside_it() {
+    let mut world = with_canary();
+    world.abort_service("s").unwrap();
+    world.ticks(20);
+    let label =
+        |key: &'static str| move |spec: &mut ServiceSpec| drop(spec.annotations.labels.insert(key.into(), "1".into()));
+    let update = |spec: &mut ServiceSpec| {
+        image("v2")(spec);
+        label("release")(spec);
+        spec.rebalance = true;
+    };
+    world.update_service("s", update).unwrap();
+    world.ticks(20);
+    world.update_service("s", scale(5)).unwrap();
+    world.update_service("s", label("owner")).unwrap();
+    world.abort_service("s").unwrap();
+    world.ticks(30);
+    check(&world, UpdateState::RollbackCompleted, 5, 0);
+    let spec = &world.view.services()["s"].spec;
+    assert!(spec.annotations.labels.keys().eq(["owner"]) && !spec.rebalance, "{spec:?}");
 }

@@ -546,3 +546,19 @@ fn an_update_that_has_failed_in_every_slot_is_completed_by_limits_that_help() {
     world.ticks(30);
     assert_eq!((world.up("s").len(), update_state(&world)), (1, UpdateState::Completed));
 }
+
+#[test]
+fn a_rollback_that_has_failed_costs_no_more_tasks() {
+    let mut world = World::new(3, 0);
+    world.add_service("s", with_update(replicated(4, "v1"), UpdateConfig::default())).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(30);
+    world.set_fate("v1", Fate::FailsToStart);
+    world.roll_back_service("s").unwrap();
+    world.ticks(20);
+    world.update_service("s", scale(5)).unwrap();
+    assert_eq!((watch(&mut world, 20), update_state(&world)), (3, UpdateState::RollbackPaused));
+    world.update_service("s", |_| {}).unwrap();
+    assert_eq!(watch(&mut world, 60), 3);
+}

@@ -94,3 +94,33 @@ fn a_task_that_may_not_be_missing_stays_with_its_volume_on_a_drained_node() {
     assert_eq!(places(&world), home);
     assert!(world.up("s")[0].waits_out.contains("--max-unavailable 0"));
 }
+
+#[test]
+fn an_update_that_is_taken_back_finds_the_volumes_again() {
+    let mut world = world_of(1, 2);
+    let home = places(&world);
+    world.add_node("node1");
+    let without = |spec: &mut ServiceSpec| {
+        spec.update = Some(UpdateConfig { parallelism: 1, canary: 1, ..UpdateConfig::default() });
+        (spec.volume_affinity, spec.task.container.mounts) = (false, Vec::new());
+    };
+    world.update_service("s", without).unwrap();
+    world.ticks(20);
+    assert_ne!(places(&world), home);
+    world.update_service("s", scale(3)).unwrap();
+    world.abort_service("s").unwrap();
+    world.ticks(30);
+    assert!(home.iter().all(|(slot, node)| places(&world)[slot] == *node), "{:?}", places(&world));
+}
+
+#[test]
+fn a_task_that_was_let_go_keeps_to_what_it_has_written_since() {
+    let mut world = world_of(2, 1);
+    let home = places(&world)[&1].clone();
+    world.update_service("s", |spec| spec.volume_affinity = false).unwrap();
+    world.set_availability(&home, NodeAvailability::Drain).unwrap();
+    world.ticks(20);
+    world.update_service("s", |spec| spec.volume_affinity = true).unwrap();
+    world.ticks(2);
+    assert_eq!(world.view.services()["s"].volume_nodes, places(&world));
+}
