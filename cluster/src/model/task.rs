@@ -339,6 +339,15 @@ impl Task {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
     }
 
+    /// Whether it shows that its service's tasks fail, so that no more of them are moved for a request of that time (nanoseconds
+    /// since the epoch): it has come since and ended by itself, or waits to follow one that has failed.
+    pub fn ends_moves(&self, requested_at_ns: i64) -> bool {
+        let has_ended =
+            matches!(self.state(), TaskState::Failed | TaskState::Complete) && self.status.running_at_ns != 0;
+        has_ended && self.meta.created_at_ns >= requested_at_ns
+            || self.is_wanted() && !self.is_up() && self.failures > 0
+    }
+
     /// Whether it runs, and is meant to.
     pub(crate) fn is_up(&self) -> bool {
         self.state() == TaskState::Running && self.is_wanted()

@@ -66,6 +66,17 @@ impl<'a> Demands<'a> {
         found
     }
 
+    /// The other services that have to be beside this one, or wish to.
+    pub(super) fn followers(&self, service: &Service) -> Vec<ServiceId> {
+        let demanding = self.all.iter().filter(|(_, rule)| rule.neighbour(service) == Some((true, true)));
+        let wishes = |other: &&Service| {
+            let mut affinities = other.spec.task.placement.affinities.iter();
+            affinities.any(|affinity| affinity.weight > 0 && constraints::is_service(service, &affinity.service))
+        };
+        let all = demanding.map(|(other, _)| *other).chain(self.services().filter(wishes));
+        all.filter(|other| other.id != service.id).map(|other| other.id.clone()).collect()
+    }
+
     /// What a task wishes.
     pub(super) fn pulls(&self, task: &Task) -> Vec<Pull> {
         let pull = |affinity: &crate::model::Affinity| {

@@ -2,7 +2,8 @@
 //!
 //! A task moves only if its node, without it, would still be a worse place than another; the one that stands worst goes
 //! first. So as few move as have to. What moves is only marked here: the orchestrator makes another task where it should
-//! be, and stops it when that one runs. A task is moved once for each request at most.
+//! be, and stops it when that one runs. A task is moved once for each request at most. A move lasts until the new task has run
+//! for as long as an update watches its own, and where a task fails no other is moved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::nodes::{NodeInfo, survey};
 use super::rank::Queue;
 use super::{Merits, strategy, taste};
 use crate::brain::{Brain, Decision, IdSource};
-use crate::model::{Mode, NodeId, Phase, Place, Rebalance, Service, Task};
+use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Place, Rebalance, Service, Task};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, update};
 
 /// Between two looks at a service that is to be kept even.
@@ -35,12 +36,19 @@ impl Brain for Rebalancer {
         let mut nodes = None;
         for service in view.services().values().filter(|service| !service.pending_delete) {
             let Some(request) = request(service, now_ns, &mut decision) else { continue };
-            // An update places its tasks anew anyway.
-            if service.phase() != Phase::Idle {
-                continue;
+            match service.phase() {
+                Phase::Idle => {
+                    let nodes = nodes.get_or_insert_with(|| survey(view, now_ns));
+                    step(view, service, request, nodes, now_ns, &mut decision);
+                }
+                // Whoever has asked would wait for somebody to decide on the update.
+                Phase::Paused if service.rebalance == Some(request) => {
+                    let over = Rebalance { completed_at_ns: now_ns.max(request.requested_at_ns), ..request };
+                    decision.change(update(Service { rebalance: Some(over), ..Service::clone(service) }));
+                }
+                // An update places its tasks anew anyway.
+                Phase::Paused | Phase::Active { .. } => {}
             }
-            let nodes = nodes.get_or_insert_with(|| survey(view, now_ns));
-            step(view, service, request, nodes, now_ns, &mut decision);
         }
         decision
     }
@@ -52,8 +60,7 @@ fn request(service: &Service, now_ns: i64, decision: &mut Decision) -> Option<Re
     if last.requested_at_ns > last.completed_at_ns {
         return Some(last);
     }
-    let may_move = matches!(service.spec.mode, Mode::Replicated(_)) && !service.spec.task.never_overlaps();
-    if !service.spec.rebalance || !may_move {
+    if !service.spec.rebalance || !may_move(service) {
         return None;
     }
     let due = last.completed_at_ns.saturating_add(PAUSE_NS);
@@ -63,6 +70,19 @@ fn request(service: &Service, now_ns: i64, decision: &mut Decision) -> Option<Re
     }
     let parallelism = service.spec.rebalance_parallelism.max(1);
     Some(Rebalance { requested_at_ns: now_ns, parallelism, ..Rebalance::default() })
+}
+
+fn may_move(service: &Service) -> bool {
+    matches!(service.spec.mode, Mode::Replicated(_)) && !service.spec.task.never_overlaps()
+}
+
+/// Until when those tasks are watched that have just come, or come back after a failure; nanoseconds since the epoch.
+fn watched(view: &View, service: &Service, request: &Rebalance, now_ns: i64) -> Vec<i64> {
+    let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
+    let is_new = |task: &Task| task.meta.created_at_ns >= request.requested_at_ns || task.failures > 0;
+    let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_up() && is_new(task));
+    let times = tasks.map(|task| task.status.running_at_ns).filter(|since| *since <= now_ns);
+    times.map(|since| since.saturating_add(monitor)).filter(|until| *until > now_ns).collect()
 }
 
 /// Begins as many moves as may go on at the same time, or says that there is none left.
@@ -78,9 +98,15 @@ fn step(
     for task in moving.iter().filter(|(_, has_arrived)| !has_arrived) {
         arrive(nodes, task.0);
     }
+    let mut watched = watched(view, service, &request, now_ns);
+    if !may_move(service) || view.tasks_of_service(&service.id).any(|task| task.ends_moves(request.requested_at_ns)) {
+        staying.clear();
+        watched.clear();
+    }
+    watched.iter().for_each(|until| decision.wake(*until));
     let mut marked = Vec::new();
     let limit = usize::try_from(request.parallelism).unwrap_or(usize::MAX).clamp(1, TRANSACTION_ACTIONS_MAX - 1);
-    while moving.len() + marked.len() < limit {
+    while moving.len() + watched.len() + marked.len() < limit {
         let Some((task, to)) = worst(view, service, &mut staying, nodes) else { break };
         let marked_task = Task { preferred_node: to, ..task.clone() };
         if let Some(info) = nodes.get_mut(&task.node_id) {
@@ -89,9 +115,9 @@ fn step(
         arrive(nodes, &marked_task);
         marked.push(marked_task);
     }
-    let is_over = moving.is_empty() && marked.is_empty();
+    let is_over = moving.is_empty() && watched.is_empty() && marked.is_empty();
     let has_stayed = |task: &&Arc<Task>| {
-        task.is_wanted() && task.preferred_node == task.node_id && task.meta.updated_at_ns >= request.requested_at_ns
+        task.is_up() && task.preferred_node == task.node_id && task.meta.updated_at_ns >= request.requested_at_ns
     };
     let stayed = if is_over { view.tasks_of_service(&service.id).filter(has_stayed).count() } else { 0 };
     let begun = Rebalance {
@@ -155,8 +181,12 @@ fn worst<'a>(
     let demands = Demands::new(view);
     let filter = Filter::new(&model, &demands);
     let queue = Queue::new(&model, nodes, &filter, taste(&demands, strategy(view), &model, Merits::default()));
+    let followers = demands.followers(service);
     let unhappy = staying.keys().filter_map(|from| {
-        let (plight, to) = queue.better(nodes.get(*from)?)?;
+        let info = nodes.get(*from)?;
+        // Those who follow it would be left without it, and it would flee from them again once they have come.
+        let is_held = info.tasks_of(&service.id) == 1 && info.has_any_of(&followers);
+        let (plight, to) = queue.better(info).filter(|_| !is_held)?;
         Some((plight, *from, to))
     });
     let estranged = staying.keys().find(|from| nodes.get(**from).is_some_and(|info| filter.is_estranged(info)));

@@ -448,3 +448,50 @@ fn packed_tasks_come_together_again() {
     world.ticks(20);
     assert!(on(&world, "s").into_values().eq([3]), "{:?}", on(&world, "s"));
 }
+
+fn is_rebalanced(world: &World, service: &str) -> Option<u64> {
+    world.view.services()[service].rebalance.filter(|it| it.completed_at_ns >= it.requested_at_ns).map(|it| it.moved)
+}
+
+#[test]
+fn no_more_tasks_move_once_one_has_died_where_it_went() {
+    let mut world = World::new(1, 0);
+    world.add_service("s", replicated(6, "x")).unwrap();
+    world.ticks(5);
+    world.add_node("node1");
+    world.rebalance("s", 1).unwrap();
+    while on(&world, "s").len() < 2 {
+        world.tick();
+    }
+    world.ticks(3);
+    let mut moved = world.up("s").into_iter().find(|task| task.node_id == "node1").unwrap().clone();
+    moved = moved.advanced(TaskState::Failed, "exit 1", world.now_ns()).unwrap();
+    world.commit(vec![update(moved)]);
+    world.ticks(30);
+    assert_eq!((is_rebalanced(&world, "s"), on(&world, "s")["node0"]), (Some(1), 5));
+}
+
+#[test]
+fn no_task_moves_away_from_those_that_have_to_be_beside_it() {
+    let mut world = World::new(2, 0);
+    world.add_service("db", replicated(1, "x")).unwrap();
+    let beside = Placement { constraints: vec!["service==db".to_owned()], ..Placement::default() };
+    world.add_service("s", placed(replicated(1, "x"), beside)).unwrap();
+    world.ticks(8);
+    world.rebalance("db", 1).unwrap();
+    world.ticks(20);
+    assert_eq!((is_rebalanced(&world, "db"), on(&world, "db")), (Some(0), on(&world, "s")));
+}
+
+#[test]
+fn who_has_asked_for_moves_waits_for_no_canary() {
+    let mut world = World::new(1, 0);
+    let update = Some(crate::model::UpdateConfig { canary: 1, ..Default::default() });
+    world.add_service("s", ServiceSpec { update, ..replicated(3, "x") }).unwrap();
+    world.ticks(5);
+    world.update_service("s", image("y")).unwrap();
+    world.tick();
+    world.rebalance("s", 1).unwrap();
+    world.ticks(20);
+    assert_eq!(is_rebalanced(&world, "s"), Some(0));
+}

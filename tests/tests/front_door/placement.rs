@@ -104,7 +104,7 @@ fn tasks_move_when_they_are_asked_to() {
     let one = lab.node(1);
     swarm::form(&lab, 1);
     one.skep(&["node", "update", "--availability", "pause", "node2"]).ok();
-    create(one, &["--name", "web", "--replicas", "4"]).ok();
+    create(one, &["--name", "web", "--replicas", "4", "--update-monitor", "500ms"]).ok();
     assert_eq!(nodes_of(&wait_running(one, "web", 4)), BTreeSet::from(["node1"]));
     one.skep(&["node", "update", "--availability", "active", "node2"]).ok();
     assert_eq!(one.skep(&["service", "rebalance", "web"]).ok(), "web: 2 tasks moved");

@@ -25,8 +25,10 @@ use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{
     Balance, CreateServiceRequest, GetServiceRequest, GetServiceResponse, ListNodesRequest, ListServicesRequest,
-    RebalanceServiceRequest, RemoveServiceRequest, Service, ServiceSpec, UpdateServiceRequest, service_spec,
+    ListTasksRequest, RebalanceServiceRequest, RemoveServiceRequest, Service, ServiceSpec, UpdateServiceRequest,
+    service_spec,
 };
+use skep_cluster::model::{self, UpdateState};
 use skep_image::{PullError, PullOptions};
 use skep_runtime::made_up_name;
 
@@ -245,7 +247,7 @@ impl Swarm {
             let unresolved = self.settle_image(task, &registries()?, pinning).await?;
             warning = unresolved.map(|warning| image::keep_digest(task, present.task.as_ref(), warning));
         } else if pinning.with_auth {
-            image::send_credentials(task, &registries()?).await?;
+            warning = image::send_credentials(task, &registries()?).await?;
         }
         Ok(turned_round.into_iter().chain(unbalanced).chain(warning).collect())
     }
@@ -335,7 +337,8 @@ impl Swarm {
     /// Waits until what [`Swarm::rebalance_service`] asked for is done; returns how many tasks were moved.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] when the service is removed, [`ErrorKind::Unavailable`] when the managers go away.
+    /// [`ErrorKind::NotFound`] when the service is removed, [`ErrorKind::Unavailable`] when the managers go away,
+    /// [`ErrorKind::Conflict`] where the moves were given up.
     pub async fn rebalanced(&self, service: &str) -> Result<u64> {
         let mut watched = self.watch_changes(service).await?;
         while let Some(message) = watched.next().await {
@@ -345,13 +348,29 @@ impl Swarm {
             };
             let last = service.rebalance.unwrap_or_default();
             if last.completed_at_ns >= last.requested_at_ns {
-                return Ok(last.moved);
+                return self.check_moves(service.into(), last.requested_at_ns).await.map(|()| last.moved);
             }
         }
         Err(Error::new(
             ErrorKind::Unavailable,
             "the manager ended the connection; the tasks are moved in the background",
         ))
+    }
+
+    /// Says why moves that were asked for at that time have ended early, if they have.
+    async fn check_moves(&self, service: model::Service, requested_at_ns: i64) -> Result<()> {
+        let name = &service.spec.annotations.name;
+        let given_up = |why: String| Err(Error::conflict(format!("service {name}: no more tasks are moved, as {why}")));
+        let state = service.update_status.as_ref().map(|status| status.state);
+        if matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused | UpdateState::Canary)) {
+            return given_up("its update is paused: promote it, update it again or roll it back first".to_owned());
+        }
+        let request = ListTasksRequest { service_ids: vec![service.id.to_string()], ..ListTasksRequest::default() };
+        let mut tasks = self.client().list_tasks(request).await?.tasks.into_iter().map(model::Task::from);
+        match tasks.any(|task| task.ends_moves(requested_at_ns)) {
+            true => given_up(format!("one of them fails: see `skep service ps {name}`")),
+            false => Ok(()),
+        }
     }
 
     /// Removes a service; its tasks end in the background.
