@@ -22,8 +22,8 @@ use crate::error::Error;
 use crate::logs::Said;
 use crate::model::calendar::Calendar;
 use crate::model::{
-    LogOptions, Mode, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service, ServiceSpec,
-    Task,
+    LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service,
+    ServiceSpec, Task,
 };
 use crate::parts;
 use crate::store::{LEVEL, View, create, update};
@@ -122,6 +122,9 @@ impl ControlService {
                 let mut updated = if is_reached_as_before { updated } else { reachable(view, updated)? };
                 // What was forced once is not forced again by going back to it.
                 let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
+                if is_forced {
+                    check_overlap(view, &updated)?;
+                }
                 begin_job(&mut updated, Some(&stored), is_forced, now_ns);
                 let id = updated.id.clone();
                 let unused: Vec<_> = logins::unused(view, &updated).collect();
@@ -247,6 +250,18 @@ fn check_free(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
     if view.services_called(name).any(|service| !service.pending_delete) {
         return Err(Error::conflict(format!(
             "name conflicts with an existing object: service {name} already exists: take another name, or update that one"
+        )));
+    }
+    Ok(())
+}
+
+/// A run that is forced would end the one that is under way.
+fn check_overlap(view: &View, service: &Service) -> Result<(), Error> {
+    let is_forbidden = service.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Forbid);
+    if is_forbidden && view.has_run_under_way(service) {
+        return Err(Error::conflict(format!(
+            "service {}: its last run is not over, and it has --overlap forbid: wait for it, or add --overlap replace",
+            service.name()
         )));
     }
     Ok(())

@@ -39,16 +39,19 @@ pub(crate) fn start_due(context: &Context<'_>, service: &Service, ids: IdSource<
     let due = Due::of(&calendar, if is_wrong { calendar.after(now_ns) } else { Some(planned_ns) }, now_ns);
     let mut started = service.clone();
     let mut unit = Vec::new();
-    let mut miss = |due_ns: i64, reason: &str| {
-        let reason = format!("due at {}: {reason}", calendar.shown(due_ns));
+    let mut miss = |due_ns: i64, until_ns: i64, reason: &str| {
+        let has_more = calendar.after(due_ns).is_some_and(|next| next < until_ns);
+        let more =
+            if has_more { format!(", and each time before {}", calendar.shown(until_ns)) } else { String::new() };
+        let reason = format!("due at {}{more}: {reason}", calendar.shown(due_ns));
         unit.push(missed_run(context, service, due_ns, &reason, &mut *ids));
     };
     if !is_wrong && due.run != Some(planned_ns) {
-        miss(planned_ns, "no manager led the swarm to start it");
+        miss(planned_ns, due.run.unwrap_or(now_ns), "no manager led the swarm to start it");
     }
     match due.run {
-        Some(due_ns) if schedule.overlap == Overlap::Forbid && is_busy(context, service) => {
-            miss(due_ns, "the last run was not over");
+        Some(due_ns) if schedule.overlap == Overlap::Forbid && context.view.has_run_under_way(service) => {
+            miss(due_ns, due_ns, "the last run was not over");
         }
         Some(_) => started.start_job(now_ns),
         None => {}
@@ -82,13 +85,6 @@ impl Due {
         }
         Self { run, next: next.unwrap_or(i64::MAX) }
     }
-}
-
-/// Whether a run goes on. One that finds no node does not keep the next from being tried.
-fn is_busy(context: &Context<'_>, service: &Service) -> bool {
-    let is_lost = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
-    let wanted = |task: &Task| task.job_iteration.is_some() && task.is_wanted() && !task.has_completed();
-    context.view.tasks_of_service(&service.id).any(|task| wanted(task) && !is_lost(task))
 }
 
 /// The trace of a run that never was: a task that is over.

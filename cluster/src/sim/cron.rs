@@ -111,6 +111,7 @@ fn what_nobody_could_start_in_time_was_missed_and_has_not_failed() {
         missed.max_by_key(|task| task.applied_at_ns()).unwrap().status.err.clone()
     };
     assert!(why(&world).ends_with("no manager led the swarm to start it"), "{}", why(&world));
+    assert!(why(&world).contains(", and each time before "), "{}", why(&world));
     world.set_availability("node0", NodeAvailability::Drain).unwrap();
     world.ticks(130);
     assert!(why(&world).starts_with("not started before the next run was due: no suitable node"), "{}", why(&world));
@@ -169,4 +170,15 @@ fn runs_that_keep_failing_do_not_pile_up() {
     let wanted: Vec<_> = world.view.tasks_of_service("c").filter(|task| task.is_wanted()).collect();
     assert!(wanted.iter().all(|task| task.job_iteration == iteration(&world)), "{wanted:#?}");
     assert!(!states(&world).contains(&TaskState::Missed));
+}
+
+#[test]
+fn no_run_is_forced_over_one_that_forbids_it() {
+    let mut world = World::new(1, 0);
+    until_second(&mut world, 5);
+    world.add_service("c", every_minute("x", Overlap::Forbid)).unwrap();
+    world.update_service("c", |spec| spec.task.force_update += 1).unwrap();
+    world.ticks(5);
+    let refused = world.update_service("c", |spec| spec.task.force_update += 1).unwrap_err();
+    assert!(refused.message().contains("its last run is not over"), "{refused}");
 }

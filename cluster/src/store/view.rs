@@ -139,6 +139,13 @@ impl View {
         is_dirty(service, task, self.node_of(task))
     }
 
+    /// Whether a run of a job goes on. One that finds no node does not keep the next from being tried.
+    pub(crate) fn has_run_under_way(&self, service: &Service) -> bool {
+        let is_lost = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
+        let wanted = |task: &Task| task.job_iteration.is_some() && task.is_wanted() && !task.has_completed();
+        self.tasks_of_service(&service.id).any(|task| wanted(task) && !is_lost(task))
+    }
+
     /// Whether a service's update is paused, and has not come through all the same: what failed once may run by now.
     pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
         let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
