@@ -11,6 +11,9 @@ use crate::error::Error;
 use crate::model::{Annotations, Blob, BlobKind, BlobVersion, ContainerSpec, Phase, Service, ServiceSpec, Task};
 use crate::store::{View, create, remove, update};
 
+/// Names of users that only say what kind of token the password is, and that several accounts at a registry have side by side.
+const NO_ACCOUNTS: [&str; 5] = ["", "_json_key", "_json_key_base64", "gitlab-ci-token", "x-access-token"];
+
 /// What is read of docker's `X-Registry-Auth`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -43,7 +46,7 @@ pub(super) fn settle(
     }
     let name = name(&header, spec)?;
     let known = refs::blob_called(view, BlobKind::Login, &name);
-    let mut login = match known {
+    let login = match known {
         Some(known) => Blob::clone(known),
         None => Blob {
             id: id().into(),
@@ -53,13 +56,37 @@ pub(super) fn settle(
         },
     };
     login.id.as_str().clone_into(&mut spec.task.container.registry_login);
-    if login.version(login.version).is_some_and(|present| present.data == header.as_bytes()) {
-        return Ok(None);
+    let login = holding(login, header.as_bytes(), now_ns);
+    Ok(login.map(|login| if known.is_some() { update(login) } else { create(login) }))
+}
+
+/// The credentials with another password, unless they have that.
+fn holding(mut login: Blob, header: &[u8], now_ns: i64) -> Option<Blob> {
+    if login.version(login.version).is_some_and(|present| present.data == header) {
+        return None;
     }
     login.version += 1;
     // Nobody goes back to another password.
-    login.versions = vec![BlobVersion { number: login.version, created_at_ns: now_ns, data: header.into() }];
-    Ok(Some(if known.is_some() { update(login) } else { create(login) }))
+    login.versions = vec![BlobVersion { number: login.version, created_at_ns: now_ns, data: header.to_vec().into() }];
+    Some(login)
+}
+
+/// Gives another password to the account `ACCOUNT@REGISTRY`, and to the services that have one of their own as the registry had
+/// refused it.
+///
+/// # Errors
+/// If no service pulls with that account.
+pub(super) fn renew(view: &View, name: &str, header: &[u8], now_ns: i64) -> Result<Vec<StoreAction>, Error> {
+    let is_of_service = |other: &str| {
+        let (account, registry) = other.rsplit_once('@')?;
+        Some(name.rsplit_once('@')? == (account.rsplit_once(':')?.0, registry))
+    };
+    let is_meant = |other: &str| other == name || is_of_service(other).unwrap_or_default();
+    let mut logins = refs::blobs(view, BlobKind::Login).filter(|login| is_meant(login.name())).peekable();
+    if logins.peek().is_none() {
+        return Err(Error::not_found(format!("no service pulls as {name}")));
+    }
+    Ok(logins.filter_map(|login| holding(Blob::clone(login), header, now_ns)).map(update).collect())
 }
 
 /// Removes the credentials that nobody uses once `changed` is as it is here: no service, and no task that is as its service
@@ -89,7 +116,7 @@ fn name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
     let account = account.ok_or_else(|| Error::bad_argument("the credentials for the registry cannot be read"))?;
     let service = &spec.annotations.name;
     let account = match account {
-        Account { username, .. } if username.is_empty() => service.clone(),
+        Account { username, .. } if NO_ACCOUNTS.contains(&username.as_str()) => service.clone(),
         Account { username, refused: true } => format!("{username}:{service}"),
         Account { username, .. } => username,
     };

@@ -532,6 +532,19 @@ async fn a_password_that_was_refused_replaces_nobodys() {
         base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"me","password":"old","refused":true}"#);
     app.update(|container| container.registry_auth.clone_from(&stale)).await;
     assert!(app.login() != shared && store.view().blobs()[shared.as_str()].version == 1);
+    let (kind, data) = (crate::api::BlobKind::Login.into(), b"new".to_vec().into());
+    let renewal = crate::api::UpdateBlobRequest { kind, r#ref: "me@one.example".into(), data, ..Default::default() };
+    control.update_blob(Request::new(renewal)).await.unwrap();
+    let versions = [shared, app.login()].map(|login| store.view().blobs()[login.as_str()].version);
+    assert_eq!(versions, [2, 2], "the next login mends it");
+}
+
+#[tokio::test]
+async fn tokens_that_are_no_accounts_are_their_services_own() {
+    let (control, store) = control().await;
+    let app = App { control: &control, store: &store };
+    app.create("one.example/app", "_json_key").await;
+    assert_eq!(store.view().blobs()[app.login().as_str()].name(), "app@one.example");
 }
 
 #[tokio::test]

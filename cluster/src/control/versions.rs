@@ -7,7 +7,7 @@ use tonic::Request;
 
 use super::blobs::check_data;
 use super::updates::respecified;
-use super::{ControlService, out_of_sequence, refs, spec};
+use super::{ControlService, logins, out_of_sequence, refs, spec};
 use crate::api::{RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
 use crate::error::Error;
 use crate::model::{
@@ -39,6 +39,9 @@ impl ControlService {
         }
         self.write(|view| {
             let now_ns = self.surroundings.clock.now_ns();
+            if kind == BlobKind::Login && !keeps_data {
+                return Ok((logins::renew(view, &request.r#ref, &request.data, now_ns)?, Answer::default()));
+            }
             let stored = refs::blob(view, kind, &request.r#ref)?;
             if ![0, stored.meta.version].contains(&request.seen_version) {
                 return Err(out_of_sequence(&format!("{kind} {}", stored.name())));
@@ -105,7 +108,7 @@ fn earlier(blob: &Blob, wanted: u64) -> Result<u64, Error> {
 }
 
 /// The answer, as it is remembered.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Answer {
     version: u64,
     service_ids: Vec<String>,
@@ -158,9 +161,7 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool, now_ns: i64) -> Decis
         answer.service_ids.extend((!service.spec.mode.is_job()).then(|| service.id.to_string()));
         actions.push(update(service));
     }
-    // Nobody goes back to another password.
-    let kept = if blob.kind == BlobKind::Login { 1 } else { VERSIONS_MAX };
-    let old = blob.versions.len().saturating_sub(kept);
+    let old = blob.versions.len().saturating_sub(VERSIONS_MAX);
     let mut index = 0;
     blob.versions.retain(|version| {
         index += 1;

@@ -253,6 +253,7 @@ fn images_behind_a_password() {
     let renewed = "The swarm's services pull with the new credentials, too.";
     let again = one.skep(&login);
     assert!(again.code == 0 && again.stderr.contains(renewed), "{again}");
+    an_old_password_is_found_out(&lab, &address.to_string());
     one.skep(&["service", "rm", "known"]).ok();
     assert!(!one.skep(&login).stderr.contains(renewed), "no service uses them any more");
     wait_until(Duration::from_secs(30), "the image to be out of use", || {
@@ -282,6 +283,18 @@ fn images_behind_a_password() {
         one.skep(&[&["stack", "deploy", "-c", file.to_str().unwrap()], more, &["app"]].concat()).ok();
     }
     wait_running(one, "app_web", 1);
+}
+
+/// So it does not become the password of the account's other services.
+fn an_old_password_is_found_out(lab: &Lab, registry: &str) {
+    let directory = lab.directory().join("old");
+    fs::create_dir(&directory).unwrap();
+    // someone:old
+    let old = serde_json::json!({"auths": {registry: {"auth": "c29tZW9uZTpvbGQ="}}});
+    fs::write(directory.join("config.json"), old.to_string()).unwrap();
+    let mut update = lab.node(1).command(&["service", "update", "-d", "--with-registry-auth", "known"]);
+    let said = skep_tests::program::run(update.env("DOCKER_CONFIG", &directory)).unwrap();
+    assert!(said.code == 0 && said.stderr.contains("for these credentials"), "{said}");
 }
 
 /// Tokens, roles, three managers, commands sent to a follower.

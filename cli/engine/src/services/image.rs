@@ -6,9 +6,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use skep_cluster::api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
-use skep_image::{PullOptions, Reference, made_for, pin};
+use skep_image::{PullError, PullOptions, Reference, RegistryError, made_for, pin};
 
-use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::error::{Error, Result, chain_of};
 use crate::swarm::Swarm;
@@ -53,11 +52,11 @@ impl Swarm {
         if pinning.with_auth {
             log_in(container, &reference, registries).await?;
         }
-        if pinning.as_named {
-            return Ok(None);
+        if !pinning.as_named {
+            container.image = reference.familiar();
         }
-        container.image = reference.familiar();
-        if pinning.no_resolve {
+        if pinning.as_named || pinning.no_resolve {
+            try_credentials(container, &reference, registries).await;
             return Ok(None);
         }
         let resolved = match skep_image::resolve_digest(&reference, registries).await {
@@ -65,7 +64,7 @@ impl Swarm {
             Err(error) => {
                 let name = reference.familiar();
                 tracing::info!(image = name, error = chain_of(&error), "not at a registry that answers");
-                note_refusal(container, error.kind());
+                note_refusal(container, &error);
                 let (shared, warning) = self.find_on_nodes(&reference, error.is_retryable()).await;
                 if let Some((pinned, platforms)) = shared {
                     container.image = pinned.familiar();
@@ -189,14 +188,26 @@ fn named(container: &ContainerSpec) -> Result<Reference> {
 }
 
 /// Has the managers told where it is the credentials that the registry has refused: other services of the account keep theirs.
-fn note_refusal(container: &mut ContainerSpec, failure: ErrorKind) {
+/// Returns whether it is.
+fn note_refusal(container: &mut ContainerSpec, failure: &PullError) -> bool {
     let header = URL_SAFE.decode(&container.registry_auth).unwrap_or_default();
-    if failure == ErrorKind::Unauthenticated
+    if let PullError::Registry(RegistryError::Unauthorized { .. } | RegistryError::Denied { .. }) = failure
         && let Ok(mut said) = serde_json::from_slice::<serde_json::Map<_, _>>(&header)
     {
         said.insert("refused".to_owned(), true.into());
         container.registry_auth = URL_SAFE.encode(serde_json::Value::Object(said).to_string());
+        return true;
     }
+    false
+}
+
+/// Finds out whether the registry refuses the credentials that are sent along, and notes that.
+async fn try_credentials(container: &mut ContainerSpec, reference: &Reference, registries: &PullOptions) -> bool {
+    if container.registry_auth.is_empty() {
+        return false;
+    }
+    let tried = tokio::time::timeout(TRIAL_PATIENCE, skep_image::resolve_digest(reference, registries)).await;
+    matches!(tried, Ok(Err(error)) if note_refusal(container, &error))
 }
 
 /// Sends the caller's credentials along.
@@ -211,21 +222,18 @@ async fn log_in(container: &mut ContainerSpec, reference: &Reference, registries
     Ok(())
 }
 
-/// Sends the caller's credentials along, and leaves the image as it is named.
+/// Sends the caller's credentials along, and leaves the image as it is named. Returns a warning where they are refused.
 ///
 /// # Errors
 /// The name is none, or the credentials cannot be read.
-pub(super) async fn send_credentials(task: &mut TaskSpec, registries: &PullOptions) -> Result<()> {
+pub(super) async fn send_credentials(task: &mut TaskSpec, registries: &PullOptions) -> Result<Option<String>> {
     let container = task.container.get_or_insert_default();
     let reference = named(container)?;
     log_in(container, &reference, registries).await?;
-    let tried = tokio::time::timeout(TRIAL_PATIENCE, skep_image::resolve_digest(&reference, registries));
-    if !container.registry_auth.is_empty()
-        && let Ok(Err(error)) = tried.await
-    {
-        note_refusal(container, error.kind());
-    }
-    Ok(())
+    let is_refused = try_credentials(container, &reference, registries).await;
+    let name = reference.familiar_name();
+    Ok(is_refused
+        .then(|| format!("the registry does not give {name} for these credentials: `skep login` renews them\n")))
 }
 
 /// A tag that could not be resolved stays what it has been in `present`: else all tasks would be replaced, by whatever their nodes

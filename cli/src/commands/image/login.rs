@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use anyhow::{Context, Result, bail};
+use skep_engine::ErrorKind;
 use skep_engine::logins::{self, Login as Request};
 
 use crate::args::image::{Login, Logout};
@@ -63,10 +64,21 @@ fn renew(node: &Node, request: &Request, server: &str) {
     if !node.engine().is_in_swarm() {
         return;
     }
-    // A worker cannot, and a swarm that is away is no reason to refuse the login.
-    let renewed = context::block_on(async { Ok(node.engine().swarm().await?.renew_login(request, server).await?) });
-    if renewed.unwrap_or_default() {
-        eprintln!("The swarm's services pull with the new credentials, too.");
+    let renewed = context::block_on(async {
+        let renewal = async { node.engine().swarm().await?.renew_login(request, server).await };
+        match renewal.await {
+            Err(error) if error.kind() == ErrorKind::NotAManager => Ok(false),
+            outcome => Ok(outcome?),
+        }
+    });
+    match renewed {
+        Ok(true) => eprintln!("The swarm's services pull with the new credentials, too."),
+        Ok(false) => {}
+        // A swarm that is away is no reason to refuse the login.
+        Err(error) => eprintln!(
+            "WARNING! The swarm's services keep the credentials that they have, until you log in again: {}",
+            failure::chain(&error)
+        ),
     }
 }
 
