@@ -31,6 +31,9 @@ fn show(node: &Node, args: &JoinToken) -> Result<i32> {
     }
     let HowToJoin { token, address } = context::block_on(async {
         let swarm = node.engine().swarm().await?;
+        if args.rotate && swarm.limited_tokens().await?.iter().any(|token| token.role == role) {
+            eprintln!("The {word} tokens with limits stay valid: `skep swarm join-token ls` lists them.");
+        }
         Ok(if is_limited {
             swarm.how_to_join_once(role, limits).await?
         } else {
