@@ -9,8 +9,13 @@ use crate::PortProtocol;
 
 /// States of linux/tcp_states.h.
 const ESTABLISHED: u8 = 1;
+const SYN_RECEIVED: u8 = 3;
+const FIN_WAIT_1: u8 = 4;
 const CLOSED: u8 = 7;
+const CLOSE_WAIT: u8 = 8;
+const LAST_ACK: u8 = 9;
 const LISTENING: u8 = 10;
+const CLOSING: u8 = 11;
 
 /// One line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,12 +24,26 @@ struct Socket {
     /// Of 127.0.0.0/8, or ::1.
     on_loopback: bool,
     state: u8,
+    /// Octets that were written and are not acknowledged; the end of the stream counts as one.
+    unsent: u32,
+}
+
+impl Socket {
+    /// Whether a client may still be waiting for something: also one that has said all, or whose server has.
+    fn is_under_way(&self) -> bool {
+        match self.state {
+            SYN_RECEIVED | ESTABLISHED | CLOSE_WAIT => true,
+            FIN_WAIT_1 | LAST_ACK | CLOSING => self.unsent > 1,
+            _ => false,
+        }
+    }
 }
 
 fn parse_line(line: &str) -> Option<Socket> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (address, port) = fields.next()?.split_once(':')?;
     let state = u8::from_str_radix(fields.nth(1)?, 16).ok()?;
+    let unsent = u32::from_str_radix(fields.next()?.split_once(':')?.0, 16).ok()?;
     // Addresses are written as numbers of this machine's octet order, in words.
     let on_loopback = match address.len() {
         8 => u32::from_str_radix(address, 16).ok()?.to_ne_bytes()[0] == 127,
@@ -33,17 +52,17 @@ fn parse_line(line: &str) -> Option<Socket> {
                 || address.starts_with("0000000000000000FFFF0000") && address.ends_with("7F")
         }
     };
-    Some(Socket { port: u16::from_str_radix(port, 16).ok()?, on_loopback, state })
+    Some(Socket { port: u16::from_str_radix(port, 16).ok()?, on_loopback, state, unsent })
 }
 
 fn parse(text: &str) -> impl Iterator<Item = Socket> {
     text.lines().skip(1).filter_map(parse_line)
 }
 
-/// How many connections of both families there are, from /proc/net/snmp (`tcpCurrEstab` of RFC 4022).
-fn established(counters: &str) -> Option<u64> {
+/// How many connections of both families others have ever made, from /proc/net/snmp (`tcpPassiveOpens` of RFC 4022).
+fn accepted(counters: &str) -> Option<u64> {
     let mut lines = counters.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_ascii_whitespace);
-    let (_, count) = lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "CurrEstab")?;
+    let (_, count) = lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "PassiveOpens")?;
     count.parse().ok()
 }
 
@@ -51,38 +70,44 @@ fn established(counters: &str) -> Option<u64> {
 pub fn served_connections(pid: i32) -> usize {
     let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
     // For its list the kernel goes through one table for all namespaces, ten milliseconds where that is empty.
-    if established(&read("snmp")) == Some(0) {
+    if accepted(&read("snmp")) == Some(0) {
         return 0;
     }
-    let all: Vec<Socket> = ["tcp", "tcp6"].iter().flat_map(|name| parse(&read(name)).collect::<Vec<_>>()).collect();
+    served(&["tcp", "tcp6"].iter().flat_map(|name| parse(&read(name)).collect::<Vec<_>>()).collect::<Vec<_>>())
+}
+
+fn served(all: &[Socket]) -> usize {
     let listening: BTreeSet<u16> =
         all.iter().filter(|socket| socket.state == LISTENING).map(|socket| socket.port).collect();
-    let is_served =
-        |socket: &&Socket| socket.state == ESTABLISHED && !socket.on_loopback && listening.contains(&socket.port);
+    let is_served = |socket: &&Socket| socket.is_under_way() && !socket.on_loopback && listening.contains(&socket.port);
     all.iter().filter(is_served).count()
 }
 
 /// The ports at which programs on this machine take what comes from outside; none of a protocol that the kernel does not list.
 pub fn listened_ports(protocol: PortProtocol) -> BTreeSet<u16> {
+    listeners(protocol).iter().filter(|socket| !socket.on_loopback).map(|socket| socket.port).collect()
+}
+
+fn listeners(protocol: PortProtocol) -> Vec<Socket> {
     let (files, taking) = match protocol {
         PortProtocol::Tcp => (["tcp", "tcp6"], LISTENING),
         PortProtocol::Udp => (["udp", "udp6"], CLOSED),
-        PortProtocol::Sctp => return BTreeSet::new(),
+        PortProtocol::Sctp => return Vec::new(),
     };
-    let mut ports = BTreeSet::new();
+    let mut found = Vec::new();
     for file in files.iter().filter_map(|name| File::open(format!("/proc/thread-self/net/{name}")).ok()) {
         let lines = BufReader::new(file).lines().map_while(Result::ok).skip(1);
         // Of TCP, who listens comes first: a busy machine's connections are not read.
         let sockets = lines.filter_map(|line| parse_line(&line));
         let sockets = sockets.take_while(|socket| protocol != PortProtocol::Tcp || socket.state == LISTENING);
-        ports.extend(sockets.filter(|socket| !socket.on_loopback && socket.state == taking).map(|socket| socket.port));
+        found.extend(sockets.filter(|socket| socket.state == taking));
     }
-    ports
+    found
 }
 
-/// Whether one of them is there.
-pub fn is_listened_on(port: u16, protocol: PortProtocol) -> bool {
-    listened_ports(protocol).contains(&port)
+/// Whether one of them is there; `on_loopback`: or one that hears this machine alone.
+pub fn is_listened_on(port: u16, protocol: PortProtocol, on_loopback: bool) -> bool {
+    listeners(protocol).iter().any(|socket| socket.port == port && (on_loopback || !socket.on_loopback))
 }
 
 #[cfg(test)]
@@ -102,13 +127,15 @@ mod tests {
             }
         };
         let port = listener.local_addr().unwrap().port();
-        assert!(is_listened_on(port, PortProtocol::Tcp) && !is_listened_on(port, PortProtocol::Udp));
+        assert!(is_listened_on(port, PortProtocol::Tcp, false) && !is_listened_on(port, PortProtocol::Udp, false));
+        assert!(is_listened_on(port, PortProtocol::Udp, true));
         let own = TcpListener::bind("127.0.0.1:0").unwrap();
-        assert!(!is_listened_on(own.local_addr().unwrap().port(), PortProtocol::Tcp));
+        assert!(!is_listened_on(own.local_addr().unwrap().port(), PortProtocol::Tcp, false));
         let datagrams = UdpSocket::bind("[::]:0").unwrap();
-        assert!(is_listened_on(datagrams.local_addr().unwrap().port(), PortProtocol::Udp));
+        assert!(is_listened_on(datagrams.local_addr().unwrap().port(), PortProtocol::Udp, false));
         let _client = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        assert!(established(&fs::read_to_string("/proc/self/net/snmp").unwrap()).unwrap() >= 2);
+        let _accepted = listener.accept().unwrap();
+        assert!(accepted(&fs::read_to_string("/proc/self/net/snmp").unwrap()).unwrap() >= 1);
         assert_eq!(served_connections(std::process::id().cast_signed()), 0);
     }
 
@@ -117,8 +144,19 @@ mod tests {
         let text = "  sl  local_address rem_address   st tx_queue\n   0: 0100007F:1F90 00000000:0000 0A 00000000:0\n\
                     1: 020012AC:0050 010200C0:D431 01 0:0\nodd\n";
         let read: Vec<Socket> = parse(text).collect();
-        let socket = |port, on_loopback, state| Socket { port, on_loopback, state };
+        let socket = |port, on_loopback, state| Socket { port, on_loopback, state, unsent: 0 };
         let expected = [socket(8080, true, LISTENING), socket(80, false, ESTABLISHED)];
         assert_eq!(read, expected);
+    }
+
+    #[test]
+    fn a_connection_is_served_until_its_client_has_all_of_the_answer() {
+        let listener = "0: 00000000:0050 00000000:0000 0A 00000000:00000000";
+        for (state, unsent, count) in
+            [("01", 0, 1), ("08", 0, 1), ("04", 0x5000, 1), ("04", 1, 0), ("05", 0, 0), ("06", 0, 0)]
+        {
+            let text = format!("sl\n{listener}\n1: 020012AC:0050 010200C0:D431 {state} {unsent:08X}:00000000\n");
+            assert_eq!(served(&parse(&text).collect::<Vec<_>>()), count, "{state}, {unsent}");
+        }
     }
 }

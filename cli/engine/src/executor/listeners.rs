@@ -30,13 +30,16 @@ pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Por
         known.settled.replace(intent.clone()).filter(|_| known.listened.is_empty())
     };
     let taken = take(&mut machine.ports(), intent, before.as_ref());
+    // One that is published there alone would have the very clients of a program that hears only this machine.
+    let at_home = taken.iter().filter(|(address, ..)| address.is_loopback());
+    let at_home: BTreeSet<Port> = at_home.map(|(_, port, protocol)| (*protocol, *port)).collect();
     let mut taken: BTreeSet<Port> = taken.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
     if !taken.is_empty() {
         let own = of_containers(machine);
         taken.retain(|port| !own.contains(port));
     }
     let (listened, others): (BTreeSet<Port>, BTreeSet<Port>) =
-        taken.into_iter().partition(|(protocol, port)| is_listened_on(*port, *protocol));
+        taken.into_iter().partition(|it @ (protocol, port)| is_listened_on(*port, *protocol, at_home.contains(it)));
     leave_out(intent, &listened);
     let known = std::mem::replace(&mut machine.networks().listened, listened.clone());
     for (protocol, port) in listened.difference(&known) {
