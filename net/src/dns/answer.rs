@@ -17,7 +17,7 @@ pub(super) const UDP_PAYLOAD_MIN: u16 = 512;
 const UDP_PAYLOAD_MAX: u16 = 1232;
 
 /// How the message came, which bounds the answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Transport {
     Udp,
     Tcp,
@@ -46,11 +46,6 @@ pub(super) fn question(message: &[u8]) -> Option<&[u8]> {
         }
     }
     message.get(HEADER_LENGTH..end + 5)
-}
-
-/// Whether IPv4 addresses are asked for.
-pub(super) fn asks_for_addresses(request: &[u8]) -> bool {
-    question(request).is_some_and(|question| question.ends_with(&[0, 1, 0, 1]))
 }
 
 /// Whether an answer says that this server could not help, and another may.
@@ -117,7 +112,12 @@ fn is_ours(query: &Query, zones: &Zones) -> bool {
     if let Some(address) = reverse_address(name) {
         return zones.has(address);
     }
-    zones.is_ours(service_port(name).map_or(name, |(_, host)| host))
+    // What is said about a host is asked for below it (RFC 8552).
+    let mut host = name;
+    while let Some((_, rest)) = host.split_once('.').filter(|_| host.starts_with('_')) {
+        host = rest;
+    }
+    zones.is_ours(host) || zones.lookup(host).is_some() && !zones.hides_a_domain(host)
 }
 
 /// An answer that says that nobody could be asked.
@@ -347,6 +347,9 @@ mod tests {
             ("Lost.Shop_Default.", RecordType::A),
             ("tasks.lost.shop_default.", RecordType::A),
             ("_80._tcp.tasks.lost.", RecordType::SRV),
+            ("web.9.k3x.shop_default.", RecordType::A),
+            ("_grpclb._tcp.tasks.lost.", RecordType::SRV),
+            ("_grpc_config.web.", RecordType::TXT),
             ("9.9.0.10.in-addr.arpa.", RecordType::PTR),
         ];
         for (name, kind) in ours {
@@ -360,6 +363,8 @@ mod tests {
             ("printer.", RecordType::A),
             ("lost.app.", RecordType::A),
             ("lost.org.", RecordType::A),
+            ("_ldap._tcp.lost.org.", RecordType::SRV),
+            ("workshop_default.", RecordType::A),
             ("lost.in.app.", RecordType::A),
             ("9.9.1.10.in-addr.arpa.", RecordType::PTR),
             ("10.in-addr.arpa.", RecordType::SOA),
@@ -499,7 +504,7 @@ mod tests {
                 }
             }
             // What another server says is looked at, too.
-            let _ = (super::question(request), asks_for_addresses(request), is_no_help(request));
+            let _ = (super::question(request), is_no_help(request));
         });
     }
 }

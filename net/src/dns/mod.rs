@@ -12,6 +12,7 @@ mod answer;
 pub mod records;
 mod server;
 mod stream;
+mod turns;
 mod upstream;
 mod zones;
 

@@ -46,6 +46,9 @@ pub struct Answer {
     /// Whether a resolver answers them in a random order.
     #[serde(default)]
     pub shuffled: bool,
+    /// Those of the addresses whose owners have another name first.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub alias_of: BTreeSet<IpAddr>,
 }
 
 impl RecordFile {
@@ -71,6 +74,17 @@ impl RecordFile {
         answer.shuffled = answer.addresses.len() > 1;
     }
 
+    /// Adds an address to somebody's own name, which comes first, and to his aliases.
+    pub(crate) fn add_names(&mut self, names: impl IntoIterator<Item = impl AsRef<str>>, address: impl Into<IpAddr>) {
+        let (address, mut own) = (address.into(), None);
+        for name in names.into_iter().map(|name| name.as_ref().to_ascii_lowercase()) {
+            self.add(&name, address);
+            if *own.get_or_insert_with(|| name.clone()) != name {
+                self.records.entry(name).or_default().alias_of.insert(address);
+            }
+        }
+    }
+
     /// Makes a name known that has no address at the moment.
     pub(crate) fn add_empty(&mut self, name: &str) {
         self.records.entry(name.to_ascii_lowercase()).or_default();
@@ -91,13 +105,18 @@ impl RecordFile {
             if gone == come {
                 continue;
             }
-            let mut addresses = self.records.get(name).map(|answer| answer.addresses.clone()).unwrap_or_default();
+            let Answer { mut addresses, mut alias_of, .. } = self.records.get(name).cloned().unwrap_or_default();
+            alias_of.retain(|address| gone.is_none_or(|gone| !gone.alias_of.contains(address)));
+            alias_of.extend(come.iter().flat_map(|come| &come.alias_of));
             addresses.retain(|address| gone.is_none_or(|gone| gone.addresses.binary_search(address).is_err()));
             addresses.extend(come.iter().flat_map(|come| &come.addresses));
             addresses.sort_unstable();
             addresses.dedup();
             let is_known = come.is_some() || !addresses.is_empty() || stays(name);
-            changes.push((name.clone(), is_known.then_some(Answer { shuffled: addresses.len() > 1, addresses })));
+            changes.push((
+                name.clone(),
+                is_known.then_some(Answer { shuffled: addresses.len() > 1, addresses, alias_of }),
+            ));
         }
         self.amend(changes.clone());
         changes

@@ -18,7 +18,8 @@ use socket2::{Domain, Socket, Type};
 
 use super::answer::{self, Outcome, Transport};
 use super::stream::Stream;
-use super::upstream::Upstream;
+use super::turns::Turns;
+use super::upstream::{Silence, Upstream};
 use super::zones::Zones;
 use crate::intent::DnsPorts;
 use crate::netns;
@@ -78,7 +79,8 @@ pub struct Server {
     clients: HashMap<u64, Client>,
     forwards: HashMap<u64, Forward>,
     next_token: u64,
-    turn: usize,
+    turns: Turns,
+    silence: Silence,
 }
 
 #[derive(Debug)]
@@ -178,8 +180,8 @@ impl Server {
             clients: HashMap::new(),
             forwards: HashMap::new(),
             next_token: TOKEN_FIRST_FREE,
-            // Containers that start together must not all begin with the same address of a service.
-            turn: usize::try_from(random() >> 33).unwrap_or_default(),
+            turns: Turns::default(),
+            silence: Silence::default(),
         };
         watch(&server.epoll, &server.udp, TOKEN_UDP, EpollFlags::EPOLLIN).map_err(failed("watch a socket"))?;
         watch(&server.epoll, &server.listener, TOKEN_LISTENER, EpollFlags::EPOLLIN)
@@ -235,11 +237,10 @@ impl Server {
     }
 
     fn on_question(&mut self, question: &[u8], origin: Origin, now: Instant) {
-        // Most clients ask for IPv6 addresses at the same time.
-        if answer::asks_for_addresses(question) {
-            self.turn = self.turn.wrapping_add(1);
-        }
-        match answer::answer(question, &self.zones, self.turn, origin.transport()) {
+        // Containers that start together must not all begin with the same address of a service.
+        let turn =
+            self.turns.next(question, origin.transport(), || usize::try_from(random() >> 33).unwrap_or_default());
+        match answer::answer(question, &self.zones, turn, origin.transport()) {
             Outcome::Reply(bytes) => self.reply(origin, &bytes),
             Outcome::Drop => {}
             Outcome::Forward(message, own) => self.forward(question, message, own, origin, now),
@@ -260,7 +261,7 @@ impl Server {
     }
 
     fn forward(&mut self, question: &[u8], message: Message, own: Option<Vec<u8>>, origin: Origin, now: Instant) {
-        let servers = self.upstream.servers();
+        let servers = self.silence.in_order(self.upstream.servers(), now);
         if servers.is_empty() {
             // Where nobody is to be asked, what we do not know does not exist. A machine may have no server yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
@@ -305,6 +306,7 @@ impl Server {
         match forward.receive(&self.epoll, token) {
             Ok(None) => {}
             Ok(Some(mut bytes)) => {
+                self.silence.heard(forward.server);
                 bytes[..2].copy_from_slice(&forward.inquiry.message.metadata.id.to_be_bytes());
                 if answer::is_no_help(&bytes) {
                     let server = forward.server;
@@ -394,8 +396,9 @@ impl Server {
 
     fn expire(&mut self, now: Instant) {
         self.clients.retain(|_, client| client.deadline > now);
-        let late: Vec<u64> = self.forwards.iter().filter(|(_, f)| f.deadline <= now).map(|(token, _)| *token).collect();
-        for token in late {
+        let late = self.forwards.iter().filter(|(_, forward)| forward.deadline <= now);
+        for (token, server) in late.map(|(token, forward)| (*token, forward.server)).collect::<Vec<_>>() {
+            self.silence.missed(server, now);
             self.retry(token, now);
         }
     }
@@ -528,6 +531,7 @@ mod tests {
         let mut file = RecordFile::new("app");
         (0..200).for_each(|last| file.add("tasks.web", Ipv4Addr::new(10, 0, 2, last)));
         file.add("web", Ipv4Addr::new(10, 0, 1, 2));
+        (0..2).for_each(|last| file.add("two", Ipv4Addr::new(10, 0, 2, last)));
         file.add("example.com", Ipv4Addr::new(10, 0, 1, 2));
         records::store(&path, &file).unwrap();
         let (listener, udp) = sockets();
@@ -703,6 +707,17 @@ mod tests {
         let first = usize::from(u16::from_be_bytes([answers[0], answers[1]])) + 2;
         let second = usize::from(u16::from_be_bytes([answers[first], answers[first + 1]])) + 2;
         assert_eq!(answers.len(), first + second);
+    }
+
+    #[test]
+    fn other_questions_take_no_turn_of_a_name() {
+        let server = start(Upstream::None);
+        let first = |_| {
+            ask_udp(server.address, "web.");
+            ask_udp(server.address, "two.").answers[0].data.clone()
+        };
+        let [one, other, again] = [0; 3].map(first);
+        assert!(one != other && one == again);
     }
 
     #[test]

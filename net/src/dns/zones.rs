@@ -79,13 +79,12 @@ impl Zones {
         let mut zones = self.files.iter().filter_map(|f| f.records.as_ref());
         let has_tasks = zones.clone().any(|zone| zone.has_services);
         let name = name.to_ascii_lowercase();
-        let service = name.strip_prefix("tasks.").filter(|_| has_tasks);
-        match service.unwrap_or(&name).split_once('.') {
-            None => service.is_some(),
-            Some((_, network)) => {
-                !may_be_a_domain(network) && zones.any(|zone| network.eq_ignore_ascii_case(&zone.network))
-            }
-        }
+        let is_on = |network: &str| {
+            let host = name.strip_suffix(&network.to_ascii_lowercase());
+            host.is_some_and(|host| host.ends_with('.')) && !may_be_a_domain(network)
+        };
+        has_tasks && name.strip_prefix("tasks.").is_some_and(|service| !service.contains('.'))
+            || zones.any(|zone| is_on(&zone.network))
     }
 
     /// Whether a name that somebody has here, as it stands, may be a domain of the world, too.
@@ -112,10 +111,9 @@ impl Zones {
             zone.records
                 .iter()
                 .filter(|(name, answer)| is_alone(answer) && !name.starts_with("tasks."))
-                .map(|(name, _)| name)
-                // A task has its full container name and shorter ones: the longest says most.
-                .max_by_key(|name| name.len())
-                .map(|name| format!("{name}.{}", zone.network))
+                // Who has written the file may not have told aliases: of those, the longest says most.
+                .max_by_key(|(name, answer)| (!answer.alias_of.contains(&address), name.len()))
+                .map(|(name, _)| format!("{name}.{}", zone.network))
         })
     }
 }
@@ -157,7 +155,7 @@ mod tests {
         assert!(zones.lookup("web").is_none());
 
         let mut file = RecordFile::new("app");
-        file.add("web", Ipv4Addr::new(10, 0, 1, 2));
+        file.add_names(["web", "a-long-alias", "web"], Ipv4Addr::new(10, 0, 1, 2));
         records::store(&path, &file).unwrap();
         zones.refresh();
         assert_eq!(zones.lookup("WEB").unwrap().addresses, [Ipv4Addr::new(10, 0, 1, 2)]);

@@ -38,9 +38,8 @@ pub(crate) fn here(state: &State, network: &NetworkId) -> Option<RecordFile> {
 fn add_containers(file: &mut RecordFile, state: &State, is_meant: impl Fn(&Endpoint) -> bool) {
     for record in state.records() {
         for leg in record.sandbox.endpoints.iter().filter(|leg| is_meant(leg)) {
-            for name in std::iter::once(&record.intent.name).chain(&leg.aliases) {
-                leg.addresses().for_each(|address| file.add(name, address));
-            }
+            let names = || std::iter::once(&record.intent.name).chain(&leg.aliases);
+            leg.addresses().for_each(|address| file.add_names(names(), address));
         }
     }
 }
@@ -61,31 +60,26 @@ pub(crate) fn overlay(residents: &Residents<'_>, network: &OverlayIntent, ipv6_s
     if network.ingress {
         return file;
     }
-    let add = |file: &mut RecordFile, name: &str, address: Ipv4Addr| {
-        file.add(name, address);
+    let add = |file: &mut RecordFile, names: &[String], address: Ipv4Addr| {
+        file.add_names(names, address);
         if let Some(subnet) = ipv6_subnet {
-            file.add(name, ipv6::beside(subnet, address));
+            file.add_names(names, ipv6::beside(subnet, address));
         }
     };
     for endpoint in residents.endpoints(&network.id).iter().filter(|endpoint| endpoint.serving) {
-        for name in &endpoint.names {
-            add(&mut file, name, endpoint.address);
-        }
+        add(&mut file, &endpoint.names, endpoint.address);
     }
     for service in residents.services(&network.id) {
-        let serving = residents.tasks(service).iter().filter(|task| task.serving);
-        let tasks: Vec<Ipv4Addr> = serving.map(|task| task.address).collect();
-        for name in std::iter::once(&service.name).chain(&service.aliases) {
-            let of_tasks = format!("tasks.{name}");
-            file.add_empty(&of_tasks);
-            file.add_empty(name);
-            for task in &tasks {
-                add(&mut file, &of_tasks, *task);
-            }
-            for address in service.vip.as_ref().map_or(tasks.as_slice(), std::slice::from_ref) {
-                add(&mut file, name, *address);
+        let names: Vec<String> = std::iter::once(&service.name).chain(&service.aliases).cloned().collect();
+        let of_tasks: Vec<String> = names.iter().map(|name| format!("tasks.{name}")).collect();
+        names.iter().chain(&of_tasks).for_each(|name| file.add_empty(name));
+        for task in residents.tasks(service).iter().filter(|task| task.serving) {
+            of_tasks.chunks(1).for_each(|name| add(&mut file, name, task.address));
+            if service.vip.is_none() {
+                add(&mut file, &names, task.address);
             }
         }
+        service.vip.into_iter().for_each(|vip| add(&mut file, &names, vip));
     }
     file
 }

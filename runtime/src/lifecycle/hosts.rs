@@ -109,7 +109,7 @@ pub(crate) fn resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) -> Stri
         _ if !dns.servers.is_empty() => dns.servers.iter().map(ToString::to_string).collect(),
         _ => host.servers.iter().map(ToString::to_string).collect(),
     };
-    if resolver == Resolver::Filtered {
+    if resolver == Resolver::Filtered && dns.servers.is_empty() {
         servers.retain(|server| server.parse::<IpAddr>().is_ok_and(|address| !address.is_loopback()));
         if servers.is_empty() {
             servers = vec!["8.8.8.8".to_owned(), "8.8.4.4".to_owned()];
@@ -201,5 +201,7 @@ mod tests {
         assert_eq!(resolv_conf("search x\n", &dns, Resolver::Filtered), "nameserver 9.9.9.9\noptions ndots:2\n");
         let embedded = resolv_conf("", &dns, Resolver::Embedded);
         assert_eq!(embedded, "nameserver 127.0.0.11\noptions ndots:2\n");
+        let own = Dns { servers: &[IpAddr::from([127, 0, 0, 1])], ..Dns::default() };
+        assert_eq!(resolv_conf("", &own, Resolver::Filtered), "nameserver 127.0.0.1\n");
     }
 }

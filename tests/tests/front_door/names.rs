@@ -18,13 +18,16 @@ fn far(lab: &Lab) -> (NameServer, Vec<Ipv4Addr>) {
     (NameServer::start(&lab.switch, address, "far.example", &addresses).unwrap(), addresses)
 }
 
+fn namespace_of(node: &Node, container: &str) -> Namespace {
+    let id = node.skep(&["inspect", "--format", "{{.Id}}", container]).ok();
+    Namespace { net: node.run_root.join("netns").join(&id[..12]), uts: node.namespace.uts.clone() }
+}
+
 /// What the resolver of `container` on `node` answers, asked from the container's network. Where nobody has told it in time, it is
 /// asked again, as by every client.
 #[track_caller]
 fn ask(node: &Node, container: &str, name: &str, transport: fn(SocketAddr, &str) -> anyhow::Result<Answer>) -> Answer {
-    let id = node.skep(&["inspect", "--format", "{{.Id}}", container]).ok();
-    let net = node.run_root.join("netns").join(&id[..12]);
-    let inside = Namespace { net, uts: node.namespace.uts.clone() };
+    let inside = namespace_of(node, container);
     wait_until(Duration::from_secs(30), &format!("an answer about {name}"), || {
         let name = name.to_owned();
         let answer = inside.inside(move || transport(RESOLVER, &name)).map_err(|error| format!("{error:#}"))?;
@@ -248,4 +251,22 @@ fn names_lead_to_containers_that_run_and_are_called_so() {
         let said = one.skep(&["network", "rm", "wide"]);
         (said.code == 0).then_some(()).ok_or(said.to_string())
     });
+}
+
+#[test]
+fn a_name_server_on_an_internal_network_is_asked() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "--internal", "--subnet", "10.77.0.0/24", "shut"]).ok();
+    sleeper(node, &["--name", "ns", "--network", "shut", "--ip", "10.77.0.53"]);
+    sleeper(node, &["--name", "client", "--network", "shut", "--dns", "10.77.0.53"]);
+    let known = [Ipv4Addr::new(192, 0, 2, 7)];
+    let address = "10.77.0.53:53".parse().unwrap();
+    let server = NameServer::start(&namespace_of(node, "ns"), address, "far.example", &known).unwrap();
+    assert_eq!(ask(node, "client", "far.example", dns::ask_udp).addresses, known);
+    drop(server);
+    // The container's short id is a longer name of it.
+    let said = node.skep(&["exec", "client", "busybox", "nslookup", "10.77.0.53"]);
+    assert!(said.stdout.contains("ns.shut"), "{said}");
+    node.skep(&["rm", "-f", "ns", "client"]).ok();
 }
