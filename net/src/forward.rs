@@ -125,7 +125,9 @@ fn open(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, Door)>> {
         opened.push((port.clone(), Door::new(socket, port.protocol)));
     }
     // Over IPv6 as well, where the machine has it, and nobody else the port.
-    for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED) {
+    let asked = net.record(id)?.intent.ports;
+    for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_for_ipv4_alone(&asked))
+    {
         let socket = doors::listen(port.host_port, port.protocol).ok().flatten();
         opened.extend(socket.map(|socket| (port.clone(), Door::new(socket, port.protocol))));
     }

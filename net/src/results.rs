@@ -12,7 +12,7 @@ use skep_common::PortProtocol;
 
 use crate::error::Error;
 use crate::ids::{MacAddress, NetworkId, SandboxId};
-use crate::intent::DnsPorts;
+use crate::intent::{DnsPorts, PortMapping};
 use crate::parent::Parent;
 use crate::store::{NetworkDefinition, NetworkDriver};
 
@@ -126,6 +126,19 @@ pub struct BoundPort {
     pub container_port: u16,
     /// Protocol.
     pub protocol: PortProtocol,
+}
+
+impl BoundPort {
+    /// Whether whoever asked for these ports has named 0.0.0.0 for it: then no client is passed on to it that comes over IPv6.
+    #[must_use]
+    pub fn is_for_ipv4_alone(&self, asked: &[PortMapping]) -> bool {
+        self.host_ip.is_ipv4()
+            && asked.iter().any(|port| {
+                (port.host_ip, port.container_port, port.protocol)
+                    == (Some(self.host_ip), self.container_port, self.protocol)
+                    && port.host_port.is_none_or(|number| number == self.host_port)
+            })
+    }
 }
 
 /// Which load balancer is used.

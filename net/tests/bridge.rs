@@ -550,6 +550,37 @@ fn a_sender_over_udp_follows_a_container_to_its_other_network() {
 }
 
 #[test]
+fn a_sender_over_udp_follows_a_container_to_its_new_way_out() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
+        machine.net.networks().create(&NetworkSpec { name: "other".to_owned(), ..NetworkSpec::default() }).unwrap();
+        let ports = vec![PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) }];
+        let mut intent = SandboxIntent { ports, ..container(&machine, 1, "bridge") };
+        let server = socket_in(&machine.net.connect(&intent).unwrap().namespace, 99);
+        let client = in_namespace(&outside.path, || sender(Ipv4Addr::new(192, 0, 2, 1), 9999)).unwrap();
+        assert!(soon_echoes(&client, &server));
+        let other = container(&machine, 1, "other").endpoints.remove(0);
+        intent.endpoints.push(EndpointIntent { gateway_priority: 5, ..other });
+        machine.net.connect(&intent).unwrap();
+        assert!(soon_echoes(&client, &server));
+    });
+}
+
+#[test]
+fn a_sender_to_any_address_of_the_loopback_reaches_a_port_published_meanwhile() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        machine.net.connect(&container(&machine, 1, "bridge")).unwrap();
+        let client = sender(Ipv4Addr::new(127, 0, 1, 1), 9999);
+        client.send(b"early").unwrap();
+        let ports = vec![PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) }];
+        let sandbox = machine.net.connect(&SandboxIntent { ports, ..container(&machine, 2, "bridge") }).unwrap();
+        assert!(soon_echoes(&client, &socket_in(&sandbox.namespace, 99)));
+    });
+}
+
+#[test]
 fn a_subnet_that_the_host_uses_is_left_alone() {
     on_a_host(|| {
         let machine = Machine::new();

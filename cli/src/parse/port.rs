@@ -68,7 +68,7 @@ pub(crate) fn published(spec: &str) -> Result<Vec<PortSpec>, String> {
         range(container).filter(|range| range.0 > 0).ok_or_else(|| format!("invalid containerPort: {container}"))?;
     let protocol: PortProtocol = protocol_text.parse().map_err(|error: PortProtocolError| error.to_string())?;
     let host_ip = match address {
-        None | Some("" | "0.0.0.0") => None,
+        None | Some("") => None,
         Some(text) => Some(host_address(text)?),
     };
     let host = match host_text {
@@ -291,6 +291,7 @@ mod tests {
         for spec in ["127.0.0.1:8080:80", "target=80,published=8080,host_ip=127.0.0.1"] {
             assert_eq!(service(spec).unwrap()[0].host_ip.as_deref(), Some("127.0.0.1"), "{spec}");
         }
+        assert_eq!(service("0.0.0.0:8080:80").unwrap()[0].host_ip.as_deref(), Some("0.0.0.0"));
         for (spec, words) in [
             ("published=80", "missing mandatory field 'target'"),
             ("target=80,mode=x", "invalid publish mode value x"),

@@ -60,7 +60,8 @@ impl Net {
         })
     }
 
-    fn record(&self, id: &SandboxId) -> Result<SandboxRecord> {
+    /// What was asked for a container, and what it has got.
+    pub(crate) fn record(&self, id: &SandboxId) -> Result<SandboxRecord> {
         load(&self.paths.sandbox(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
     }
 
@@ -114,7 +115,7 @@ pub(crate) fn forget_untranslated(ports: &[u16], linux: &mut Linux) {
         connection.is_udp()
             && !connection.is_led_on()
             && ports.contains(&connection.destination_port)
-            && own.contains(&connection.destination)
+            && (own.contains(&connection.destination) || connection.destination.is_loopback())
     });
 }
 
@@ -131,14 +132,25 @@ pub(super) fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
     });
 }
 
-/// The same of a container that has left the network by which its ports reached it.
+/// The same of a container that has left the network by which its ports reached it. Where it is still on that but answers by
+/// another, senders over UDP are led anew: connections answer from where they were asked.
 pub(super) fn forget_left(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let stays = |old: &Endpoint| record.sandbox.endpoints.iter().any(|leg| leg.addresses().eq(old.addresses()));
     let ipv4 = ports::published_address(&before.sandbox).map(IpAddr::from);
     let ipv6 = ports::published_ipv6_address(&before.sandbox.endpoints).map(IpAddr::from);
     let mut left = before.sandbox.endpoints.iter().filter(|leg| !stays(leg)).flat_map(|leg| leg.addresses());
     if left.any(|address| [ipv4, ipv6].contains(&Some(address))) {
-        forget_translated(before, linux);
+        return forget_translated(before, linux);
+    }
+    let now = [
+        ports::published_address(&record.sandbox).map(IpAddr::from),
+        ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
+    ];
+    let given_up: Vec<IpAddr> = [ipv4, ipv6].into_iter().filter(|old| !now.contains(old)).flatten().collect();
+    if !given_up.is_empty() && !over_udp([before]).is_empty() {
+        linux.forget(&Place::Host, |connection| {
+            connection.is_udp() && connection.is_led_on() && given_up.contains(&connection.answered_by)
+        });
     }
 }
 

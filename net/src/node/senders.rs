@@ -68,10 +68,11 @@ pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>,
     if places.contains(&Place::Host) && node.ingress_gateway_address.is_some() {
         let published: BTreeSet<Port> = node.intent.services.iter().flat_map(|service| ports(service)).collect();
         linux.forget(&Place::Host, |connection| {
+            let any: IpAddr = if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
             let is_at = |address| published.contains(&(connection.destination_port, address));
             connection.is_udp()
                 && connection.is_led_on()
-                && !(is_at(None) || is_at(Some(connection.destination)))
+                && ![None, Some(any), Some(connection.destination)].into_iter().any(is_at)
                 && (mesh.contains(&Some(connection.answered_by)) || is_near(state, connection))
         });
     }

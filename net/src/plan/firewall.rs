@@ -220,8 +220,8 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, near: &[Near<'_>], any: &mut Map,
         let number = ruleset::port_key(port.protocol, port.published);
         let (map, key) = match port.host_ip {
             Some(address) if address.is_ipv6() != mesh.is_ipv6() => continue,
-            Some(address) => (&mut *one, [ruleset::octets(address), number].concat()),
-            None => (&mut *any, number),
+            Some(address) if !address.is_unspecified() => (&mut *one, [ruleset::octets(address), number].concat()),
+            _ => (&mut *any, number),
         };
         if taken.insert(key.clone()) {
             map.elements.push((key, ruleset::address_and_port(mesh, port.published)));

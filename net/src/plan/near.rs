@@ -37,7 +37,7 @@ pub(super) fn near<'a>(state: &'a State, residents: &Residents<'a>, family: Fami
     if here.is_empty() || !ingress.keeps_source {
         return Vec::new();
     }
-    let services = residents.services(&ingress.id).iter().filter(|service| may_be_near(service));
+    let services = residents.services(&ingress.id).iter().filter(|service| may_be_near(service, family));
     services.filter_map(|service| with_tasks(node, residents, service, &here, family)).collect()
 }
 
@@ -50,8 +50,9 @@ pub(super) fn left_to_host(state: &State, residents: &Residents<'_>, family: Fam
 
 /// Who is to appear as somebody else, to keep his task, for a time or always, or to get the one with least to do is for the
 /// balancer.
-fn may_be_near(service: &ServiceIntent) -> bool {
-    let is_plain = |port: &PublishedPort| port.host_ip.is_none() && !port.masquerade;
+fn may_be_near(service: &ServiceIntent, family: Family) -> bool {
+    let is_everywhere = |at: IpAddr| at.is_unspecified() && Family::of(at) == family;
+    let is_plain = |port: &PublishedPort| port.host_ip.is_none_or(is_everywhere) && !port.masquerade;
     let goes_round = service.balance == Balance::RoundRobin && service.idle_seconds.is_none();
     goes_round && !service.ports.is_empty() && service.ports.iter().all(is_plain)
 }

@@ -284,6 +284,17 @@ fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer
 }
 
 #[test]
+fn a_port_on_all_addresses_of_one_family_is_on_none_of_the_other() {
+    for (address, is_published) in [("0.0.0.0", true), ("::", false)] {
+        let mut state = state_with(Backend::Nftables);
+        let everywhere = host_firewall(&state);
+        let at = address.parse().ok();
+        record_of(&mut state).intent.services.change(|it| !it.ports.is_empty(), |it| it.ports[0].host_ip = at);
+        assert_eq!(host_firewall(&state) == everywhere, is_published, "{address}");
+    }
+}
+
+#[test]
 fn a_task_is_reached_at_the_ports_it_was_made_with() {
     let mut state = state_with(Backend::Nftables);
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));

@@ -46,6 +46,9 @@ pub(crate) struct Launch {
     /// Published ports, as they are on the host.
     #[serde(default)]
     pub(crate) ports: Vec<HostPort>,
+    /// Those of them to which nobody is passed on who comes over IPv6.
+    #[serde(default)]
+    pub(crate) ipv4_ports: Vec<HostPort>,
 }
 
 impl Launch {

@@ -6,8 +6,8 @@ use std::os::fd::OwnedFd;
 
 use skep_common::id_map::IdMap;
 use skep_net::{
-    Endpoint, EndpointIntent, GATEWAY_BRIDGE, HostPort, Net, NetworkDefinition, NetworkId, NetworkRef, PublishedPort,
-    Sandbox, SandboxId, SandboxIntent,
+    BoundPort, Endpoint, EndpointIntent, GATEWAY_BRIDGE, HostPort, Net, NetworkDefinition, NetworkId, NetworkRef,
+    PublishedPort, Sandbox, SandboxId, SandboxIntent,
 };
 
 use crate::error::{DisplayChain, Error, Result};
@@ -54,9 +54,9 @@ impl Joined {
         self.sandbox.as_ref().map_or_else(Vec::new, |sandbox| own_addresses(sandbox, config))
     }
 
-    /// Its published ports, as they are on the host.
-    pub(crate) fn host_ports(&self) -> Vec<HostPort> {
-        let ports = self.sandbox.iter().flat_map(|sandbox| &sandbox.ports);
+    /// Those of its published ports that are meant, as they are on the host.
+    pub(crate) fn host_ports(&self, is_meant: impl Fn(&BoundPort) -> bool) -> Vec<HostPort> {
+        let ports = self.sandbox.iter().flat_map(|sandbox| &sandbox.ports).filter(|port| is_meant(port));
         ports.map(|port| (port.host_ip, port.host_port, port.protocol)).collect()
     }
 
@@ -64,12 +64,10 @@ impl Joined {
     pub(crate) fn dns_settings(&self, net: &Net, config: &ContainerConfig) -> DnsSettings {
         let overlays = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints).filter(|leg| leg.overlay);
         let here = overlays.map(|leg| net.paths().dns_records_here(&leg.network));
+        let servers = config.dns.iter().filter(|server| !self.internal || self.is_beside(**server));
         DnsSettings {
             record_files: self.named.iter().map(|network| net.paths().dns_records(network)).chain(here).collect(),
-            servers: match self.internal {
-                true => Vec::new(),
-                false => config.dns.iter().map(|address| SocketAddr::new(*address, 53)).collect(),
-            },
+            servers: servers.map(|address| SocketAddr::new(*address, 53)).collect(),
             host_servers: !self.internal && config.dns.is_empty(),
             links: config
                 .endpoints
@@ -78,6 +76,16 @@ impl Joined {
                 .map(|link| (link.alias.to_ascii_lowercase(), link.container.clone()))
                 .collect(),
         }
+    }
+
+    /// Whether an address is the container's own, or on one of its networks.
+    fn is_beside(&self, address: IpAddr) -> bool {
+        let mut legs = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
+        address.is_loopback()
+            || legs.any(|leg| match address {
+                IpAddr::V4(address) => leg.ipv4().is_some_and(|own| own.contains(&address)),
+                IpAddr::V6(address) => leg.ipv6.as_ref().is_some_and(|own| own.address.contains(&address)),
+            })
     }
 
     /// Kernel parameters that are not set together with the network.

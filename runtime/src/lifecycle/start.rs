@@ -336,7 +336,8 @@ impl Runtime {
             health: resolved.health.clone(),
             log: self.log_settings(record)?,
             dns: joined.has_names().then(|| joined.dns_settings(self.net(), config)),
-            ports: joined.host_ports(),
+            ports: joined.host_ports(|_| true),
+            ipv4_ports: joined.host_ports(|port| port.is_for_ipv4_alone(&resolved.ports)),
         })
     }
 

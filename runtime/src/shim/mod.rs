@@ -184,7 +184,7 @@ fn run(given: Given) -> Result<()> {
         signals,
         clients,
     };
-    let published = shim.ports.take(&shim.place, &launch.ports);
+    let published = shim.ports.take(&shim.place, &launch.ports, &launch.ipv4_ports);
     if let Some(index) = first_client.and_then(|stream| shim.clients.admit_first(stream)) {
         // What it came for is there already: no output is to be missed.
         shim.on_client(index);

@@ -34,13 +34,13 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Takes a container's ports.
+    /// Takes a container's ports, of which some are for `ipv4` alone.
     ///
     /// # Errors
     /// An ordinary user cannot have them.
-    pub(super) fn take(&mut self, place: &Place, wanted: &[HostPort]) -> Result<()> {
+    pub(super) fn take(&mut self, place: &Place, wanted: &[HostPort], ipv4: &[HostPort]) -> Result<()> {
         if !skep_net::is_network_closed() {
-            self.doors = Doors::open(wanted);
+            self.doors = Doors::open(&wanted.iter().filter(|port| !ipv4.contains(port)).copied().collect::<Vec<_>>());
             self.held.take(wanted);
         } else if !wanted.is_empty() {
             self.listening = Some((listen(place, None)?, Instant::now()));

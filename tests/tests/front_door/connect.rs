@@ -266,6 +266,23 @@ fn published_ports_follow_a_container_from_one_network_to_another() {
 }
 
 #[test]
+fn a_port_on_all_addresses_of_ipv4_is_closed_to_the_other_family() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "--ipv6", "--subnet", "fd00:72::/64", "both"]).ok();
+    for network in ["bridge", "both"] {
+        let web = ["run", "-d", "--name", "web", "--network", network, "-p", "0.0.0.0:8080:80"];
+        node.skep(&[&web[..], &["busybox", "httpd", "-f", "-p", "80", "-h", "/bin"]].concat()).ok();
+        let get = |at: &str| node.get(at.parse().unwrap(), "/busybox").map(drop).map_err(|error| format!("{error:#}"));
+        wait_until(Duration::from_secs(30), "the server", || get("127.0.0.1:8080"));
+        assert!(get("[::1]:8080").is_err(), "{network}");
+        assert_eq!(node.skep(&["port", "web"]).ok(), "80/tcp -> 0.0.0.0:8080");
+        node.skep(&["rm", "-f", "web"]).ok();
+    }
+    node.skep(&["network", "rm", "both"]).ok();
+}
+
+#[test]
 fn a_running_container_joins_an_overlay() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));

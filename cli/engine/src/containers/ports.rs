@@ -66,7 +66,7 @@ fn wanted(key: &str, binding: &PortBinding) -> Result<Wanted> {
         .filter(|(first, last, _)| first == last)
         .ok_or_else(|| Error::bad_argument(format!("invalid containerPort: {key}")))?;
     let address = match binding.host_ip.as_str() {
-        "" | "0.0.0.0" => None,
+        "" => None,
         text => {
             let invalid = || Error::bad_argument(format!("invalid IP address: {text}"));
             Some(text.parse().map_err(|_| invalid())?)

@@ -306,7 +306,7 @@ fn overlay_service(service: &NetworkService) -> Result<ServiceIntent, ExecutorEr
     for published in &service.ports {
         ports.push(PublishedPort {
             host_ip: match published.host_ip.as_str() {
-                "" | "0.0.0.0" | "::" => None,
+                "" => None,
                 text => Some(text.parse().map_err(|_| bad("the host address", text))?),
             },
             published: number(published.published_port)?,
