@@ -39,7 +39,7 @@ use skep_cluster::model::{
 use skep_common::at_once;
 use skep_common::limits::NANO_CPUS_PER_CPU;
 use skep_common::procfs::{self, processor_count};
-use skep_net::{HeldPorts, NodeIntent};
+use skep_net::{Finding, HeldPorts, NodeIntent};
 use skep_runtime::kernel::cgroup;
 use skep_runtime::{RemoveOptions, Runtime, UsageSample};
 use tokio::sync::Notify;
@@ -153,6 +153,19 @@ impl Networks {
     fn taken_vnis(&mut self) -> Vec<u32> {
         self.taken.extend(&self.clashing);
         self.taken.iter().copied().collect()
+    }
+
+    /// The networks that are assigned and not as they should be: what is left out of the plan, no look at the kernel misses.
+    fn findings(&self) -> Vec<Finding> {
+        let lacking: BTreeSet<_> = self.refused.iter().chain(&self.failed).collect();
+        let finding = |(id, reason)| Finding {
+            problem: format!("network {id} is not carried as the swarm has it: {reason}"),
+            remedy: format!(
+                "change or remove what is named; `skep network inspect {id}` tells which nodes are concerned"
+            ),
+            repaired: false,
+        };
+        lacking.into_iter().map(finding).collect()
     }
 
     /// Notes which networks are lacking, and why the data plane as a whole could not be made, if it could not. What was
@@ -440,7 +453,8 @@ impl Executor for NodeExecutor {
     async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
         let machine = Arc::clone(&self.machine);
         blocking(move || {
-            let found = machine.runtime.examine_network(repair).map_err(of_runtime)?;
+            let mut found = machine.runtime.examine_network(repair).map_err(of_runtime)?;
+            found.extend(machine.networks().findings());
             serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
         .await

@@ -487,7 +487,9 @@ mod tests {
         let refused = [("lost".into(), "no such settings".to_owned())].into();
         let mut known = Networks { refused, ..Networks::default() };
         known.note(&assigned("lost"), None);
+        assert!(known.findings()[0].problem.ends_with("as the swarm has it: no such settings"));
         known.refused.clear();
+        assert_eq!(known.findings(), []);
         known.note(&[], None);
         assert_eq!(lacked(&known), ["lost"], "its task ended by that");
         known.note(&assigned("lost"), None);
