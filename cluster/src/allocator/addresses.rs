@@ -149,6 +149,12 @@ impl Spaces {
         let Some(part) = space.part_of(wanted) else {
             return Err(format!("address {wanted} is not in {} of network {name}", space.subnets()));
         };
+        if [part.subnet.network(), part.subnet.broadcast()].contains(&wanted) {
+            return Err(format!(
+                "address {wanted} stands for all of {} on network {name}: take another",
+                part.subnet.trunc()
+            ));
+        }
         if !part.hold(u32::from(wanted)) {
             return Err(format!("address {wanted} is already in use on network {name}"));
         }

@@ -27,9 +27,9 @@ pub(super) fn present(view: &View) -> BTreeMap<NetworkId, Arc<Network>> {
     networks.map(|n| (n.id.clone(), n.clone())).collect()
 }
 
-/// The network of the routing mesh, if it has its subnet.
+/// The network of the routing mesh, if it has its subnet and is to stay.
 pub(super) fn ingress(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Option<NetworkId> {
-    networks.values().find(|n| n.spec.ingress && !n.ipam.is_empty()).map(|n| n.id.clone())
+    networks.values().find(|n| n.spec.ingress && !n.pending_delete && !n.ipam.is_empty()).map(|n| n.id.clone())
 }
 
 /// All networks that are to stay, those without a subnet given one, and another VXLAN id where somebody else has it on a node.

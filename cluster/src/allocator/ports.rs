@@ -35,10 +35,9 @@ impl<'a> Ports<'a> {
     pub(crate) fn new<'s>(view: &'a View, services: impl Iterator<Item = &'s Service>) -> Self {
         let mut ports = Self { owners: BTreeMap::new(), of_hosts: BTreeSet::new(), view };
         for service in services {
-            for port in service.ingress_ports() {
-                for number in allocated(port, service) {
-                    ports.owners.entry((port.protocol, number)).or_insert_with(|| owner(service));
-                }
+            // Also those that it asks for no more: the nodes publish them until it has been given others.
+            for port in service.allocated_ports().iter().filter(|port| port.is_ingress()) {
+                ports.owners.entry((port.protocol, port.published_port)).or_insert_with(|| owner(service));
             }
             ports.of_hosts.extend(service.spec.endpoint.host_ports());
         }
@@ -57,8 +56,9 @@ impl<'a> Ports<'a> {
         for port in asked {
             let mut port = port.clone();
             if port.is_ingress() {
-                let kept = allocated(&port, service).find(|number| !own.contains(&(port.protocol, *number)));
-                let number = match kept {
+                let kept = allocated(&port, service).filter(|number| !own.contains(&(port.protocol, *number)));
+                // Of two, the other is one that the user has named, and wants no more.
+                let number = match kept.min_by_key(|number| !DYNAMIC_PORTS.contains(number)) {
                     Some(number) => number,
                     None if port.published_port != 0 => port.published_port,
                     None => self.free(port.protocol, &own)?,
@@ -133,6 +133,7 @@ mod tests {
         assert_eq!(numbers(&service("s", &both, &[(8080, 80)]), &[]), [8080, 30000]);
         assert_eq!(numbers(&service("s", &both, &[(8080, 80), (30007, 80)]), &[]), [8080, 30007]);
         assert_eq!(numbers(&service("s", &both, &[(8080, 80), (8080, 80)]), &[]), [8080, 30000]);
+        assert_eq!(numbers(&service("s", &[(0, 80)], &[(8080, 80), (30007, 80)]), &[]), [30007]);
         for given in [&[][..], &[(30000, 80)]] {
             assert_eq!(numbers(&service("s", &[(0, 80), (30000, 81)], given), &[]), [30001, 30000]);
         }
@@ -142,7 +143,8 @@ mod tests {
     fn no_port_is_given_out_that_another_service_has_in_any_way() {
         let mut of_host = service("host", &[(30002, 80)], &[]);
         of_host.spec.endpoint.ports[0].publish_mode = PublishMode::Host;
+        let taken_back = service("back", &[(8080, 80)], &[(30003, 81)]);
         let twice = service("twice", &[(0, 80), (0, 80)], &[(30000, 80), (30001, 80)]);
-        assert_eq!(numbers(&service("s", &[(0, 80)], &[]), &[of_host, twice]), [30003]);
+        assert_eq!(numbers(&service("s", &[(0, 80)], &[]), &[of_host, twice, taken_back]), [30004]);
     }
 }

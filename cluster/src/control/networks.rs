@@ -27,22 +27,23 @@ impl ControlService {
     }
 
     /// Waits a while for networks that are being removed and have addresses of this one: they keep them until their last task is
-    /// gone.
+    /// gone. And for the mesh's network of before, as no node carries two.
     async fn await_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
         let wanted = subnet::taken(std::iter::once((asked.ipam.as_slice(), "")));
         let holder = |view: &View| {
             let going = view.networks().values().filter(|network| network.pending_delete);
             let mut held = subnet::taken(going.map(|network| (network.ipam.as_slice(), network.name()))).into_iter();
             let found = held.find(|(held, _)| wanted.iter().any(|(wanted, _)| subnet::overlap(held, wanted)));
-            found.map(|(subnet, name)| (subnet, name.to_owned()))
+            let in_use = found.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));
+            in_use.or_else(|| {
+                Some(format!("the routing mesh has network {}", last_mesh(view).filter(|_| asked.ingress)?.name()))
+            })
         };
         let mut views = self.store.watch();
         let waiting = views.wait_for(|view| holder(view).is_none());
         let _ = self.surroundings.clock.limit(self.timing.proposal(), waiting).await;
-        let Some((subnet, name)) = holder(&self.store.view()) else { return Ok(()) };
-        Err(Error::in_use(format!(
-            "subnet {subnet} is in use by network {name}, which is being removed: try again when its tasks have stopped"
-        )))
+        let Some(in_use) = holder(&self.store.view()) else { return Ok(()) };
+        Err(Error::in_use(format!("{in_use}, which is being removed: try again when its tasks have stopped")))
     }
 
     /// Its id. Addresses it gets from the allocator.
@@ -139,11 +140,18 @@ fn is_live(task: &Task) -> bool {
     task.state() <= TaskState::Running
 }
 
+/// The mesh's network that is being removed, while nodes carry it for tasks that are being stopped.
+fn last_mesh(view: &View) -> Option<&Arc<Network>> {
+    let answers = |task: &Task| view.node_of(task).is_some_and(|node| !node.is_down());
+    let mut going = view.networks().values().filter(|network| network.spec.ingress && network.pending_delete);
+    going.find(|network| view.tasks_of_network(&network.id).any(|task| is_live(task) && answers(task)))
+}
+
 fn check_unused(view: &View, network: &Network) -> Result<(), Error> {
     let name = network.name();
     let live = || view.services().values().filter(|service| !service.pending_delete);
     if network.spec.ingress
-        && let Some(service) = live().find(|service| service.ingress_ports().next().is_some())
+        && let Some(service) = live().find(|service| service.needs_mesh())
     {
         return Err(Error::in_use(format!(
             "ingress network {name} cannot be removed because service {} depends on it",

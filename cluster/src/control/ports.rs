@@ -76,7 +76,8 @@ fn check_own_ports(view: &View, ports: &[PortConfig]) -> Result<(), Error> {
 fn check_listeners(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     let stored = own.and_then(|id| view.services().get(id));
     let is_new = |port: &&PortConfig| stored.is_none_or(|service| !service.ports().any(|had| had.is_same_port(port)));
-    let everywhere = |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && port.host_ip.is_empty();
+    let is_any = |address: &str| address.parse::<IpAddr>().ok().is_none_or(|address| address.is_unspecified());
+    let everywhere = |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && is_any(&port.host_ip);
     for port in ports.iter().filter(everywhere).filter(is_new) {
         let mut nodes = view.nodes().values().filter(|node| !node.is_down());
         if let Some(node) = nodes.find(|node| node.listens_at(port.protocol, port.published_port)) {
@@ -137,6 +138,10 @@ mod tests {
         let check = |port, own| check(&view, &[port], own).map_err(|error| error.to_string());
         let refused = check(port(22, PublishMode::Ingress), None).unwrap_err();
         assert!(refused.contains("port '22' is in use on node host1"), "{refused}");
+        assert_eq!(
+            check(PortConfig { host_ip: "0.0.0.0".into(), ..port(22, PublishMode::Ingress) }, None),
+            Err(refused)
+        );
         assert_eq!(check(port(22, PublishMode::Host), None), Ok(()));
         let datagrams = PortConfig { protocol: PortProtocol::Udp, ..port(22, PublishMode::Ingress) };
         assert_eq!(check(datagrams, None), Ok(()));

@@ -367,10 +367,13 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
                 port.target_port
             )));
         }
-        let key = (port.published_port, port.protocol, ingress);
-        if port.published_port != 0 && !published.insert(key) {
+        if port.published_port != 0 && !published.insert((port.published_port, port.protocol)) {
             let number = port.published_port;
-            return Err(invalid(format!("EndpointSpec: duplicate published ports provided: {number} is there twice")));
+            let remedy =
+                if port.host_ip.is_empty() { "" } else { ": without an address, it is on all of both families" };
+            return Err(invalid(format!(
+                "EndpointSpec: duplicate published ports provided: {number} is there twice{remedy}"
+            )));
         }
     }
     Ok(())

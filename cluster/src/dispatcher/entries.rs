@@ -52,7 +52,7 @@ impl Entries<'_> {
         if service.pending_delete {
             return;
         }
-        let (name, networks) = (service.name(), &service.spec.task.networks);
+        let (view, name, networks) = (self.view, service.name(), &service.spec.task.networks);
         let endpoint = service.endpoint.clone().unwrap_or_default();
         let vip_on = |network: &str| {
             let vip = endpoint.virtual_ip_on(network);
@@ -74,9 +74,9 @@ impl Entries<'_> {
         for network in networks {
             add(&network.target, network.aliases.clone(), Vec::new());
         }
-        // A virtual address that the specification does not name is the one on the ingress network.
+        // A service that was taken back has the addresses of its update until it gets others: those lead to no ports.
         for vip in &endpoint.virtual_ips {
-            if !networks.iter().any(|n| n.target == vip.network_id) {
+            if view.networks().get(&vip.network_id).is_some_and(|network| network.spec.ingress) {
                 let ports = endpoint.ports.iter().filter(|p| p.is_ingress()).cloned();
                 add(&vip.network_id, Vec::new(), ports.collect());
             }

@@ -423,3 +423,14 @@ fn a_node_is_told_all_subnets_of_its_networks() {
     let told = assigned_network(&Network { id: "n".into(), ipam, ..Network::default() }, String::new());
     assert_eq!((told.subnet.as_str(), told.more_subnets), ("10.0.1.0/24", vec!["10.0.2.7/25".to_owned()]));
 }
+
+#[test]
+fn an_address_that_a_service_has_of_its_update_leads_to_no_ports() {
+    let mut view = view(&[]);
+    let virtual_ips = vec![crate::model::VirtualIp { network_id: "net".into(), address: "10.0.1.9/24".into() }];
+    let ports = vec![crate::model::PortConfig { published_port: 8080, target_port: 80, ..Default::default() }];
+    let endpoint = Some(crate::model::Endpoint { ports, virtual_ips, ..Default::default() });
+    commit(&mut view, vec![create(Service { id: "back".into(), endpoint, ..Service::default() })]);
+    let has_ports = |told: &Assignment| matches!(told, Assignment::Service(service) if !service.ports.is_empty());
+    assert!(!all_of(&view, "n1").values().any(has_ports));
+}

@@ -224,14 +224,20 @@ impl Service {
         self.spec.task.networks.iter().any(|network| network.target == *network_id)
     }
 
-    /// The same, or whether they will if its update fails, and is taken back without anybody to be asked.
+    /// Its specification, and the one that it has if its update fails, and is taken back without anybody to be asked.
+    fn specs_to_come(&self) -> impl Iterator<Item = &ServiceSpec> {
+        let is_undone = self.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback);
+        self.previous_spec.iter().filter(move |_| is_undone && self.phase() != Phase::Idle).chain([&self.spec])
+    }
+
+    /// Whether its tasks join the network, or will if its update is taken back by itself.
     pub(crate) fn needs_network(&self, network_id: &str) -> bool {
-        let is_undone = |spec: &ServiceSpec| {
-            spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback)
-        };
-        let previous = self.previous_spec.iter().filter(|_| self.phase() != Phase::Idle && is_undone(&self.spec));
-        self.is_on(network_id)
-            || previous.flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
+        self.specs_to_come().flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
+    }
+
+    /// The same of the routing mesh.
+    pub(crate) fn needs_mesh(&self) -> bool {
+        self.specs_to_come().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
     }
 
     /// Whether its tasks need the secret or config, or will if its update is taken back.

@@ -76,3 +76,24 @@ fn a_task_that_is_replaced_before_it_has_a_node_gives_its_address_back() {
     world.ticks(12);
     assert_eq!(world.up("s").len(), 3);
 }
+
+#[test]
+fn an_address_that_stands_for_all_is_nobodys() {
+    let mut world = World::new(1, 0);
+    add_tiny(&mut world, "tiny", "10.9.0.0/29");
+    let mut spec = on_network(replicated(1, "x"), "tiny");
+    spec.task.networks[0].virtual_address = "10.9.0.7".into();
+    assert!(world.add_service("s", spec).unwrap_err().message().contains("stands for all of 10.9.0.0/29"));
+}
+
+#[test]
+fn no_port_is_published_on_a_mesh_that_is_being_removed() {
+    let mut world = World::new(1, 0);
+    world.add_service("old", published(replicated(1, "x"), 8080)).unwrap();
+    world.ticks(6);
+    world.remove_service("old").unwrap();
+    let going = Network { pending_delete: true, ..Network::clone(&world.view.networks()["ingress"]) };
+    world.commit(vec![update(going)]);
+    let refused = world.add_service("s", published(replicated(1, "x"), 8081)).unwrap_err();
+    assert!(refused.message().contains("there is no ingress network"), "{refused}");
+}

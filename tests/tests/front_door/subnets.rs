@@ -1,8 +1,9 @@
-//! Where the networks of one machine have their addresses from, if its owner wants others than docker's.
+//! Where the networks of one machine have their addresses from, if its owner wants others than docker's, and the mesh's network made anew.
 
 use std::process::Command;
+use std::time::Duration;
 
-use skep_tests::{Lab, program};
+use skep_tests::{Lab, program, swarm, wait_until};
 
 /// Runs its arguments on a machine whose settings for docker have pools.
 const WITH_POOLS: &str = "cp -a /etc \"$0\" && mkdir -p \"$0/docker\" && \
@@ -46,4 +47,26 @@ fn subnets_are_taken_from_the_pools_that_docker_is_set_to() {
     skep(&["network", "create", "first"]).ok();
     assert_eq!(skep(&["network", "inspect", "-f", SUBNET, "bridge", "first"]).ok(), "10.213.0.0/24\n10.213.1.0/24");
     skep(&["network", "create", "second"]).fails_saying(1, &["address pool"]);
+}
+
+#[test]
+fn the_mesh_gets_no_second_network_while_a_task_stops_on_the_first() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::form(&lab, 1);
+    let slow = ["service", "create", "-d", "--name", "slow", "-p", "8080:80", "--stop-grace-period", "1h"];
+    node.skep(&[&slow[..], &["busybox", "sleep", "100000"]].concat()).ok();
+    swarm::wait_running(node, "slow", 1);
+    let container = swarm::container_of(node, "slow");
+    node.skep(&["service", "rm", "slow"]).ok();
+    node.skep(&["network", "rm", "-f", "ingress"]).ok();
+    let anew = ["network", "create", "-d", "overlay", "--ingress", "ingress"];
+    node.skep(&anew).fails_saying(1, &["the routing mesh has network ingress, which is being removed"]);
+    node.skep(&["kill", &container]).ok();
+    wait_until(Duration::from_secs(60), "room for another", || {
+        let made = node.skep(&anew);
+        (made.code == 0).then_some(()).ok_or(made.to_string())
+    });
+    node.skep(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "nginx"]).ok();
+    swarm::wait_mesh(&lab, 8080, "nginx:latest");
 }
