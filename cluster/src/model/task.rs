@@ -1,6 +1,6 @@
 //! What is told of a task: its states, its place, and how its status goes on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::duration::SECOND_NS;
 
@@ -339,13 +339,17 @@ impl Task {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
     }
 
-    /// Whether it shows that its service's tasks fail, so that no more of them are moved for a request of that time (nanoseconds
-    /// since the epoch): it has come since and ended by itself, or waits to follow one that has failed.
-    pub fn ends_moves(&self, requested_at_ns: i64) -> bool {
-        let has_ended =
-            matches!(self.state(), TaskState::Failed | TaskState::Complete) && self.status.running_at_ns != 0;
-        has_ended && self.meta.created_at_ns >= requested_at_ns
-            || self.is_wanted() && !self.is_up() && self.failures > 0
+    /// Whether the tasks of a service fail, so that no more of them are moved for a request of that time (nanoseconds since the
+    /// epoch): one has come since and ended by itself, or has and is followed by none, or waits to follow one that has failed.
+    pub fn ends_moves<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
+        let tasks: Vec<&Self> = tasks.into_iter().filter(|task| task.desired_state < TaskState::Remove).collect();
+        let filled: BTreeSet<Place> = tasks.iter().filter(|task| task.is_wanted()).map(|task| task.place()).collect();
+        tasks.iter().any(|task| match task.state() {
+            TaskState::Failed | TaskState::Complete if task.status.running_at_ns != 0 => {
+                task.meta.created_at_ns >= requested_at_ns || !filled.contains(&task.place())
+            }
+            _ => task.is_wanted() && !task.is_up() && task.failures > 0,
+        })
     }
 
     /// Whether it runs, and is meant to.

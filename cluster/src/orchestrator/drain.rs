@@ -18,6 +18,8 @@ const MAX_UNAVAILABLE_DEFAULT: u64 = 1;
 
 /// Why a task stays for good.
 const HELD: &str = "stays on its drained node: it may not run twice, and with --max-unavailable 0 not be missing";
+const UNRELIEVED: &str =
+    "stays on its drained node: those that were to follow it have failed; `service update --force` tries again";
 
 fn is_drained(node: &Node) -> bool {
     node.spec.availability == NodeAvailability::Drain
@@ -111,7 +113,10 @@ pub(super) fn leave(
         // What an update that waits has tried in vain is not what leaves this node.
         .filter(|tried| !service.holds_back() || is_old(tried) == is_old(task))
         .unwrap_or(task);
-    if !wants_restart(before) || !budget.move_one() {
+    if !wants_restart(before) {
+        return says(task, UNRELIEVED);
+    }
+    if !budget.move_one() {
         return Vec::new();
     }
     let mut next = replacement(context, service, slot, before, ids);

@@ -1,11 +1,14 @@
 //! Replicated services: so many slots, numbered from 1; numbers may be sparse after scaling down.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::slots::Slot;
 use super::{Context, Plan, set_desired};
 use crate::api::StoreAction;
+use crate::model::constraints::descriptor;
 use crate::model::{Place, Service, Task, TaskState};
+use crate::store::View;
 
 /// Keeps as many of the slots as a service with `replicas` in its specification has now, or adds what is missing.
 pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, slots: Vec<Slot<'a>>) -> Plan<'a> {
@@ -14,7 +17,7 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, 
     let (mut kept, foreign): (Vec<_>, Vec<_>) = slots.into_iter().partition(|s| matches!(s.place, Place::Slot(_)));
     let mut removed = foreign;
     if kept.len() > replicas {
-        let mut order = removal_order(&kept);
+        let mut order = removal_order(context.view, service, &kept);
         let is_old = |task: &Task| context.view.is_dirty(service, task);
         let is_proven = |&index: &usize| kept[index].is_running() && kept[index].head().is_some_and(is_old);
         // What an update that waits has made is never all that is left.
@@ -40,19 +43,34 @@ pub(crate) fn remove(slot: &Slot<'_>) -> Vec<Vec<StoreAction>> {
     slot.tasks.iter().map(|task| vec![set_desired(task, TaskState::Remove)]).collect()
 }
 
-/// Indices of the slots, first to go first: what does not run, then what stands on the nodes with most of the service.
-fn removal_order(slots: &[Slot<'_>]) -> Vec<usize> {
-    let mut on_node: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut ranked: Vec<(bool, usize, usize)> = Vec::new();
-    for (index, slot) in slots.iter().enumerate() {
-        let running = slot.is_running();
-        let node = slot.head().map_or("", |t| t.node_id.as_str());
-        let rank = on_node.entry(node).or_default();
-        ranked.push((running, *rank, index));
-        if running {
-            *rank += 1;
-        }
+/// Indices of the slots, first to go first: what does not run, then what the scheduler would have placed last. That is in the
+/// branches of the spread preferences with most of the service, and on the nodes with most of it, or where tasks are packed on the
+/// emptiest.
+fn removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usize> {
+    let (mut staying, idle): (Vec<usize>, Vec<usize>) = (0..slots.len()).partition(|&index| slots[index].is_running());
+    let node_id = |index: usize| slots[index].head().map_or("", |task| task.node_id.as_str());
+    if view.packs(&service.spec.task) {
+        let mut tasks: BTreeMap<&str, usize> = staying.iter().map(|&index| (node_id(index), 0)).collect();
+        tasks.iter_mut().for_each(|(node, count)| *count = view.tasks_of_node(node).filter(|t| t.is_wanted()).count());
+        staying.sort_by_key(|&index| (Reverse(tasks.get(node_id(index)).copied()), node_id(index)));
+    } else {
+        take_turns(&mut staying, node_id);
     }
-    ranked.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.cmp(&a.1)).then(b.2.cmp(&a.2)));
-    ranked.into_iter().map(|(_, _, index)| index).collect()
+    let spread = &service.spec.task.placement.spread;
+    for depth in (1..=spread.len()).rev() {
+        take_turns(&mut staying, |index| -> Vec<Option<&str>> {
+            let node = view.nodes().get(node_id(index));
+            spread.iter().take(depth).map(|level| descriptor(node?, level)).collect()
+        });
+    }
+    staying.into_iter().chain(idle).rev().collect()
+}
+
+/// Puts the first of each group first, then the second of each, and so on.
+fn take_turns<Group: Ord>(indices: &mut Vec<usize>, group: impl Fn(usize) -> Group) {
+    let mut seen: BTreeMap<Group, usize> = BTreeMap::new();
+    let turn = |&index: &usize| (*seen.entry(group(index)).and_modify(|turn| *turn += 1).or_default(), index);
+    let mut turns: Vec<(usize, usize)> = indices.iter().map(turn).collect();
+    turns.sort_by_key(|(turn, _)| *turn);
+    *indices = turns.into_iter().map(|(_, index)| index).collect();
 }

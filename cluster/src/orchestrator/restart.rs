@@ -19,11 +19,19 @@ use crate::model::{
 };
 use crate::store::update;
 
-/// Restarts of the slot that count against the policy's limit at the time when `task` ended.
+/// Restarts of the slot that count against the policy's limit at the time when `task` ended. What back-off has added to the delays is
+/// no part of the window, or a task that always fails would never reach the limit.
 fn counted_restarts(task: &Task) -> Vec<i64> {
-    let window = task.spec.restart_policy().window_ns;
-    let since = if window > 0 { task.applied_at_ns() - window } else { i64::MIN };
-    task.restarts_ns.iter().copied().filter(|&at| at >= since).collect()
+    let policy = task.spec.restart_policy();
+    let mut since = if policy.window_ns > 0 { task.applied_at_ns() - policy.window_ns } else { i64::MIN };
+    let failures = (0..=task.failures).rev().chain(std::iter::repeat(0));
+    let within = task.restarts_ns.iter().rev().zip(failures).filter_map(|(&at, failures)| {
+        since = since.saturating_sub(policy.delay_after(failures) - policy.delay_after(0));
+        (at >= since).then_some(at)
+    });
+    let mut counted: Vec<i64> = within.collect();
+    counted.reverse();
+    counted
 }
 
 /// Whether the policy lets a task that ended (or lost its node) be replaced. The answer does not change with time.
@@ -130,6 +138,9 @@ pub(super) fn step(
     if has_no_place && older.iter().any(|t| drain::is_leaving(context, t)) && budget.stop_one() {
         return stop(older);
     }
+    if has_no_place && !older.is_empty() && older.iter().all(|task| may_stay(context, service, task, newest)) {
+        return stop(&[newest]);
+    }
     if let Some(unit) = relocate::step(context, service, &slot.place, newest, older, ids, decision) {
         return unit;
     }
@@ -141,6 +152,12 @@ pub(super) fn step(
         return release(context, newest, given, decision).into_iter().collect();
     }
     drain::says(newest, "")
+}
+
+/// Whether a task that runs needs no `successor` after all: its node is drained no more, say.
+fn may_stay(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
+    let is_as_good = !context.view.is_dirty(service, task) || task.spec == successor.spec && service.holds_back();
+    is_as_good && task.is_up() && !task.is_leaving() && must_move(context, task).is_none()
 }
 
 /// The last task of a slot that has ended for good takes over what is new, too. Another one follows if the restart policy wants that

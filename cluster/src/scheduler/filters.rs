@@ -82,7 +82,7 @@ impl Filter {
             Refusal::Platform => !self.runs_on(info),
             Refusal::Release => self.unknown(info).is_some(),
             Refusal::HostPort => self.host_ports.iter().any(|p| info.host_ports.contains(p)),
-            Refusal::MaxReplicas => self.max_replicas > 0 && info.tasks_of(&self.service) >= self.max_replicas,
+            Refusal::MaxReplicas => self.max_replicas > 0 && info.at_most_of(&self.service) >= self.max_replicas,
         };
         REFUSALS.into_iter().find(refused)
     }
@@ -90,7 +90,10 @@ impl Filter {
     /// The constraints that the node does not meet, as they were written.
     pub(super) fn unmet<'a>(&'a self, info: &'a NodeInfo) -> impl Iterator<Item = &'a str> {
         let of_node = self.constraints.iter().filter(|c| !c.matches(&info.node)).map(Constraint::text);
-        let differs = |n: &&Neighbours| info.has_any_of(&n.services) != n.wanted;
+        let differs = |n: &&Neighbours| match n.wanted {
+            true => !info.has_any_of(&n.services),
+            false => n.services.iter().any(|service| info.at_most_of(service) > 0),
+        };
         of_node.chain(self.neighbours.iter().filter(differs).map(|n| n.text.as_str()))
     }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use skep_common::duration::SECOND_NS;
 
 use crate::brain::{Brain, Decision, IdSource};
-use crate::model::{NodeId, PlacementStrategy, Resources, Service, ServiceId, Task, TaskState};
+use crate::model::{NodeId, Service, ServiceId, Task, TaskState};
 use crate::store::{Reader, View, update};
 use filters::Filter;
 use neighbours::Demands;
@@ -74,9 +74,9 @@ impl Brain for Scheduler {
         if groups.is_empty() {
             return Decision::default();
         }
-        let (demands, strategy) = (Demands::new(view), strategy(view));
+        let demands = Demands::new(view);
         let (hearsay, taken) = (self.hearsay.as_ref(), BTreeSet::new());
-        let mut round = Round { demands, strategy, nodes, hearsay, now_ns, taken, decision: Decision::default() };
+        let mut round = Round { demands, nodes, hearsay, now_ns, taken, decision: Decision::default() };
         for tasks in groups.into_values() {
             let Some(first) = tasks.first() else { continue };
             let filter = Filter::new(first, &round.demands);
@@ -97,7 +97,6 @@ impl Brain for Scheduler {
 /// One call: what is known, what was decided.
 struct Round<'a> {
     demands: Demands<'a>,
-    strategy: PlacementStrategy,
     nodes: &'a mut BTreeMap<NodeId, NodeInfo>,
     hearsay: Option<&'a Hearsay>,
     now_ns: i64,
@@ -128,7 +127,7 @@ impl Round<'_> {
     fn place(&mut self, mut tasks: Vec<&Task>, filter: &Filter) {
         let Some(first) = tasks.first() else { return };
         let merits = self.hearsay.map(|heard| heard(&first.spec.container.image)).unwrap_or_default();
-        let taste = taste(&self.demands, self.strategy, first, merits);
+        let taste = taste(&self.demands, first, merits);
         let mut queue = rank::Queue::new(first, self.nodes, filter, taste);
         tasks.sort_by(|a, b| (a.slot, &a.id).cmp(&(b.slot, &b.id)));
         let mut reason = None;
@@ -154,15 +153,9 @@ fn bound_to<'a>(view: &View, service: Option<&'a Service>, task: &'a Task) -> Op
     chosen.or_else(of_volumes)
 }
 
-fn strategy(view: &View) -> PlacementStrategy {
-    view.cluster().map_or(PlacementStrategy::Spread, |cluster| cluster.placement_strategy())
-}
-
-/// What reserves nothing has no size by which it could be packed: it is spread.
-fn taste(demands: &Demands<'_>, strategy: PlacementStrategy, task: &Task, merits: Merits) -> Taste {
-    let reserved = &task.spec.resources.reservations;
-    let is_packed = strategy == PlacementStrategy::Binpack && *reserved != Resources::default();
-    Taste { pulls: demands.pulls(task), packed_by: is_packed.then(|| reserved.clone()), merits }
+fn taste(demands: &Demands<'_>, task: &Task, merits: Merits) -> Taste {
+    let packed_by = demands.view.packs(&task.spec).then(|| task.spec.resources.reservations.clone());
+    Taste { pulls: demands.pulls(task), packed_by, merits }
 }
 
 fn assigned(task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {

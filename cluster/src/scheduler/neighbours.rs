@@ -6,7 +6,8 @@ use crate::store::View;
 
 /// All demands of the swarm's services on their neighbours.
 pub(super) struct Demands<'a> {
-    view: &'a View,
+    /// Of which they are.
+    pub view: &'a View,
     all: Vec<(&'a Service, Constraint)>,
 }
 

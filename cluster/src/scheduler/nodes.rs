@@ -25,6 +25,8 @@ pub(crate) struct NodeInfo {
     pub tasks: usize,
     /// The same by service.
     pub by_service: BTreeMap<ServiceId, usize>,
+    /// By service, those that are to move away: they stay if that fails.
+    pub leaving: BTreeMap<ServiceId, usize>,
     /// Host-mode ports in use: (protocol, port).
     pub host_ports: BTreeSet<(PortProtocol, u32)>,
     /// Recent failures by (service, version).
@@ -52,12 +54,18 @@ impl NodeInfo {
         self.by_service.get(service).copied().unwrap_or(0)
     }
 
+    /// The same, with those that are to move away.
+    pub(crate) fn at_most_of(&self, service: &str) -> usize {
+        self.tasks_of(service) + self.leaving.get(service).copied().unwrap_or(0)
+    }
+
     /// No longer counts a task that will go, whose resources are still in use.
     pub(crate) fn leave(&mut self, task: &Task) {
         self.tasks = self.tasks.saturating_sub(1);
         if let Some(count) = self.by_service.get_mut(&task.service_id) {
             *count = count.saturating_sub(1);
         }
+        *self.leaving.entry(task.service_id.clone()).or_default() += 1;
     }
 
     /// Counts a task that is, or is now, on the node.
@@ -70,6 +78,8 @@ impl NodeInfo {
         if task.is_wanted() && !task.is_leaving() {
             self.tasks += 1;
             *self.by_service.entry(task.service_id.clone()).or_default() += 1;
+        } else if task.is_wanted() {
+            *self.leaving.entry(task.service_id.clone()).or_default() += 1;
         }
     }
 }
@@ -130,6 +140,7 @@ fn look(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
         available,
         tasks: 0,
         by_service: BTreeMap::new(),
+        leaving: BTreeMap::new(),
         host_ports: BTreeSet::new(),
         failures: BTreeMap::new(),
     };

@@ -14,7 +14,7 @@ use super::filters::Filter;
 use super::neighbours::Demands;
 use super::nodes::{NodeInfo, survey};
 use super::rank::Queue;
-use super::{Merits, strategy, taste};
+use super::{Merits, taste};
 use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Place, Rebalance, Service, Task};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, update};
@@ -99,7 +99,8 @@ fn step(
         arrive(nodes, task.0);
     }
     let mut watched = watched(view, service, &request, now_ns);
-    if !may_move(service) || view.tasks_of_service(&service.id).any(|task| task.ends_moves(request.requested_at_ns)) {
+    let tasks = view.tasks_of_service(&service.id).map(AsRef::as_ref);
+    if !may_move(service) || Task::ends_moves(tasks, request.requested_at_ns) {
         staying.clear();
         watched.clear();
     }
@@ -180,7 +181,7 @@ fn worst<'a>(
     let model = Task { spec: service.spec.task.clone(), spec_version: service.spec_version, ..first.clone() };
     let demands = Demands::new(view);
     let filter = Filter::new(&model, &demands);
-    let queue = Queue::new(&model, nodes, &filter, taste(&demands, strategy(view), &model, Merits::default()));
+    let queue = Queue::new(&model, nodes, &filter, taste(&demands, &model, Merits::default()));
     let followers = demands.followers(service);
     let unhappy = staying.keys().filter_map(|from| {
         let info = nodes.get(*from)?;

@@ -132,3 +132,15 @@ fn what_needs_no_other_container_changes_none() {
     world.ticks(2);
     assert_eq!(world.view.version(), version, "nothing is left to do");
 }
+
+#[test]
+fn back_off_does_not_keep_a_task_from_using_up_its_attempts() {
+    let mut world = World::new(1, 0);
+    world.set_fate("bad", Fate::Fails);
+    let mut spec = replicated(1, "bad");
+    spec.task.restart =
+        Some(crate::model::RestartPolicy { max_attempts: 5, window_ns: 60 * SECOND, ..Default::default() });
+    world.add_service("s", spec).unwrap();
+    world.ticks(400);
+    assert!(world.view.tasks_of_service("s").all(|task| !task.is_wanted()));
+}

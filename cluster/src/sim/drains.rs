@@ -120,3 +120,34 @@ fn what_may_be_nowhere_else_stops_with_its_node() {
     world.ticks(6);
     assert_eq!(on(&world, "node0"), 3);
 }
+
+#[test]
+fn a_drain_that_is_taken_back_leaves_no_task_waiting() {
+    let mut world = World::new(2, 0);
+    let mut spec = replicated(2, "x");
+    spec.task.placement.max_replicas_per_node = 1;
+    spec.update = Some(UpdateConfig { max_unavailable: Some(0), ..UpdateConfig::default() });
+    world.add_service("s", spec).unwrap();
+    world.ticks(6);
+    let before = world.running();
+    drain(&mut world, "node0");
+    world.ticks(6);
+    world.set_availability("node0", NodeAvailability::Active).unwrap();
+    world.ticks(6);
+    assert_eq!(world.view.tasks_of_service("s").filter(|task| task.is_wanted()).count(), 2);
+    assert_eq!(world.running(), before);
+}
+
+#[test]
+fn a_task_that_nobody_relieves_says_so() {
+    let mut world = World::new(1, 0);
+    let mut spec = replicated(1, "x");
+    spec.task.restart = Some(crate::model::RestartPolicy { max_attempts: 1, ..Default::default() });
+    world.add_service("s", spec).unwrap();
+    world.ticks(6);
+    world.add_node("node1");
+    world.set_fate("x", Fate::FailsToStart);
+    drain(&mut world, "node0");
+    world.ticks(40);
+    assert!(world.up("s")[0].waits_out.contains("those that were to follow it have failed"));
+}

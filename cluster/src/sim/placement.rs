@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::*;
 use crate::model::{
     Affinity, Cluster, Device, Hook, Mode, NodeAvailability, Placement, PlacementStrategy, Platform, PublishMode,
-    ResourceUnits, ServiceSpec, Task, TaskState,
+    ResourceUnits, RestartCondition, RestartPolicy, ServiceSpec, Task, TaskState,
 };
 use crate::store::{LEVEL, create, update};
 
@@ -456,7 +456,9 @@ fn is_rebalanced(world: &World, service: &str) -> Option<u64> {
 #[test]
 fn no_more_tasks_move_once_one_has_died_where_it_went() {
     let mut world = World::new(1, 0);
-    world.add_service("s", replicated(6, "x")).unwrap();
+    let mut spec = replicated(6, "x");
+    spec.task.restart = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+    world.add_service("s", spec).unwrap();
     world.ticks(5);
     world.add_node("node1");
     world.rebalance("s", 1).unwrap();
@@ -469,6 +471,9 @@ fn no_more_tasks_move_once_one_has_died_where_it_went() {
     world.commit(vec![update(moved)]);
     world.ticks(30);
     assert_eq!((is_rebalanced(&world, "s"), on(&world, "s")["node0"]), (Some(1), 5));
+    world.rebalance("s", 1).unwrap();
+    world.ticks(30);
+    assert_eq!((is_rebalanced(&world, "s"), on(&world, "s")["node0"]), (Some(0), 5), "its slot is still empty");
 }
 
 #[test]
@@ -494,4 +499,50 @@ fn who_has_asked_for_moves_waits_for_no_canary() {
     world.rebalance("s", 1).unwrap();
     world.ticks(20);
     assert_eq!(is_rebalanced(&world, "s"), Some(0));
+}
+
+#[test]
+fn a_task_that_is_to_move_keeps_others_away_until_it_has() {
+    let mut world = World::new(1, 0);
+    world.add_service("s", replicated(1, "x")).unwrap();
+    world.ticks(5);
+    let apart = Placement { constraints: vec!["service!=s".into(), "node.id==node0".into()], ..Placement::default() };
+    world.add_service("other", placed(replicated(1, "y"), apart)).unwrap();
+    world.add_node("node1");
+    world.set_fate("x", Fate::NeverReady);
+    let leaving = Task { preferred_node: "node1".into(), ..world.up("s")[0].clone() };
+    world.commit(vec![update(leaving)]);
+    world.ticks(10);
+    assert!(world.up("other").is_empty());
+}
+
+#[test]
+fn scaling_down_leaves_tasks_in_every_branch() {
+    let mut world = World::new(3, 0);
+    for (node, zone) in [("node0", "east"), ("node1", "east"), ("node2", "west")] {
+        world.change_node(node, |node| drop(node.spec.annotations.labels.insert("zone".into(), zone.into())));
+    }
+    world.set_availability("node2", NodeAvailability::Pause).unwrap();
+    let spread = vec!["node.labels.zone".to_owned()];
+    world.add_service("s", placed(replicated(2, "x"), Placement { spread, ..Placement::default() })).unwrap();
+    world.ticks(5);
+    world.set_availability("node2", NodeAvailability::Active).unwrap();
+    for (replicas, in_the_west) in [(4, 2), (2, 1)] {
+        world.update_service("s", scale(replicas)).unwrap();
+        world.ticks(8);
+        assert_eq!(on(&world, "s").get("node2"), Some(&in_the_west));
+    }
+}
+
+#[test]
+fn scaling_down_frees_nodes_where_tasks_are_packed() {
+    let mut world = World::new(3, 0);
+    let mut cluster = Cluster::clone(world.view.cluster().unwrap());
+    cluster.spec.set_placement_strategy(PlacementStrategy::Binpack);
+    world.commit(vec![update(cluster)]);
+    world.add_service("s", reserving(replicated(9, "x"), 2 << 30)).unwrap();
+    world.ticks(6);
+    world.update_service("s", scale(3)).unwrap();
+    world.ticks(8);
+    assert!(on(&world, "s").into_values().eq([3]), "{:?}", on(&world, "s"));
 }

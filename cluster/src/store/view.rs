@@ -12,8 +12,8 @@ use super::requests::Requests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, BlobReference, Cluster, ClusterId, ContainerSpec, MONITOR_DEFAULT_NS, Meta,
-    Network, NetworkId, Node, NodeId, PortConfig, Service, ServiceId, ServiceSpec, Task, TaskId, TaskState,
-    UpdateState, blob_references, is_dirty, is_way_to_tell,
+    Network, NetworkId, Node, NodeId, PlacementStrategy, PortConfig, Resources, Service, ServiceId, ServiceSpec, Task,
+    TaskId, TaskSpec, TaskState, UpdateState, blob_references, is_dirty, is_way_to_tell,
 };
 
 /// Why a transaction does not fit on the state that it met.
@@ -137,6 +137,12 @@ impl View {
     /// [`is_dirty`], on the task's node as it is now.
     pub(crate) fn is_dirty(&self, service: &Service, task: &Task) -> bool {
         is_dirty(service, task, self.node_of(task))
+    }
+
+    /// Whether such tasks fill one node after the other. What reserves nothing has no size by which it could be packed: it is spread.
+    pub(crate) fn packs(&self, spec: &TaskSpec) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.placement_strategy() == PlacementStrategy::Binpack)
+            && spec.resources.reservations != Resources::default()
     }
 
     /// Whether a run of a job goes on. One that finds no node does not keep the next from being tried.
