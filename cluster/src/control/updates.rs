@@ -40,6 +40,10 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, no
         }
         _ => {}
     }
+    // What is known of the volumes is for the way back: from here on it counts where the tasks have written since.
+    if wanted.volume_affinity && !present.volume_affinity {
+        service.volume_nodes.clear();
+    }
     // A number that the user names holds until the next measurement.
     if present.mode != wanted.mode || wanted.autoscale.is_none() {
         service.autoscale = None;

@@ -117,10 +117,14 @@ fn an_update_that_is_taken_back_finds_the_volumes_again() {
 fn a_task_that_was_let_go_keeps_to_what_it_has_written_since() {
     let mut world = world_of(2, 1);
     let home = places(&world)[&1].clone();
-    world.update_service("s", |spec| spec.volume_affinity = false).unwrap();
-    world.set_availability(&home, NodeAvailability::Drain).unwrap();
+    let elsewhere = |spec: &mut ServiceSpec| {
+        spec.update = Some(UpdateConfig { monitor_ns: Some(3600 * SECOND), ..UpdateConfig::default() });
+        (spec.volume_affinity, spec.task.placement.constraints) = (false, vec![format!("node.id!={home}")]);
+    };
+    world.update_service("s", elsewhere).unwrap();
     world.ticks(20);
     world.update_service("s", |spec| spec.volume_affinity = true).unwrap();
     world.ticks(2);
+    assert_ne!(places(&world)[&1], home);
     assert_eq!(world.view.services()["s"].volume_nodes, places(&world));
 }
