@@ -2,6 +2,7 @@
 //! longer assigned. Cancelled, it leaves everything as it is; the next agent goes on.
 
 use std::borrow::Cow;
+use std::fmt::Display;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::field::Empty;
 
+/// How the reason goes on why a task has not taken over what it should, if that is secrets or configs.
+const FILES: &str = "its files: ";
 use super::blobs::{Blobs, Missing};
 use super::disk::Disk;
 use super::drains::Drains;
@@ -213,7 +216,7 @@ impl TaskManager {
                     // Whichever versions it is to have next, they are handed over, and this is told no more.
                     self.given = None;
                     self.hand_on_lease().await;
-                    self.pause("secrets and configs cannot be changed", &error).await
+                    self.pause("secrets and configs cannot be changed", &format!("{NOT_ADJUSTED}{FILES}{error}")).await
                 }
             },
             Action::Wait => self.wait(true).await,
@@ -383,7 +386,7 @@ impl TaskManager {
         if self.given.as_ref() != Some(&numbers) {
             self.controller.refresh(&blobs).await?;
             self.given = Some(numbers);
-            if !self.task.status.err.starts_with(NOT_ADJUSTED) {
+            if self.task.status.err.strip_prefix(NOT_ADJUSTED).is_none_or(|reason| reason.starts_with(FILES)) {
                 self.tell(String::new());
             }
         }
@@ -408,14 +411,16 @@ impl TaskManager {
     }
 
     /// Shows the reason, and waits a little longer each time.
-    async fn pause(&mut self, what: &str, error: &ExecutorError) -> bool {
+    async fn pause(&mut self, what: &str, error: &(impl Display + Sync)) -> bool {
         tracing::warn!(%error, what, "task");
         self.tell(error.to_string());
         let pause = self.retry;
         self.retry = (self.retry * 2).min(RETRY_MAX);
         let lease_left = self.lease_left().filter(|left| !left.is_zero());
+        let has_files = self.state() == TaskState::Running && self.has_files();
         tokio::select! {
             () = self.shared.clock.sleep(lease_left.map_or(pause, |left| left.min(pause))) => true,
+            changed = self.blobs.changed(), if has_files => changed.is_ok(),
             changed = self.wanted.changed() => changed.is_ok(),
         }
     }

@@ -186,7 +186,8 @@ fn a_broken_template_holds_back_no_other_file() {
             (read == contents && is_told).then_some(()).ok_or(format!("{read:?} and {told:?}"))
         });
     };
-    store(&["config", "update", "-d", "app"], "{{secret \"other\"}}");
+    fs::write(&path, "{{secret \"other\"}}").unwrap();
+    node.skep(&["config", "update", "app", &path.display().to_string()]).fails_saying(1, &["cannot be expanded"]);
     shows("first web", "config app cannot be expanded");
     store(&["secret", "update", "-d", "db"], "second");
     shows("second web", "config app cannot be expanded");
