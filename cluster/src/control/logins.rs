@@ -116,7 +116,7 @@ fn name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
     let account = account.ok_or_else(|| Error::bad_argument("the credentials for the registry cannot be read"))?;
     let service = &spec.annotations.name;
     let account = match account {
-        Account { username, .. } if NO_ACCOUNTS.contains(&username.as_str()) => service.clone(),
+        Account { username, .. } if NO_ACCOUNTS.contains(&username.as_str()) => format!(":{service}"),
         Account { username, refused: true } => format!("{username}:{service}"),
         Account { username, .. } => username,
     };

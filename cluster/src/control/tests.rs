@@ -544,7 +544,7 @@ async fn tokens_that_are_no_accounts_are_their_services_own() {
     let (control, store) = control().await;
     let app = App { control: &control, store: &store };
     app.create("one.example/app", "_json_key").await;
-    assert_eq!(store.view().blobs()[app.login().as_str()].name(), "app@one.example");
+    assert_eq!(store.view().blobs()[app.login().as_str()].name(), ":app@one.example", "no account is called so");
 }
 
 #[tokio::test]

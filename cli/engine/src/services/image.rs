@@ -56,7 +56,7 @@ impl Swarm {
             container.image = reference.familiar();
         }
         if pinning.as_named || pinning.no_resolve {
-            try_credentials(container, &reference, registries).await;
+            self.try_credentials(container, &reference, registries).await;
             return Ok(None);
         }
         let resolved = match skep_image::resolve_digest(&reference, registries).await {
@@ -78,6 +78,43 @@ impl Swarm {
         }
         task.placement.get_or_insert_default().platforms = resolved.platforms.into_iter().map(told).collect();
         Ok(None)
+    }
+
+    /// Sends the caller's credentials along, and leaves the image as it is named. Returns a warning where they are refused.
+    ///
+    /// # Errors
+    /// The name is none, or the credentials cannot be read.
+    pub(super) async fn send_credentials(
+        &self,
+        task: &mut TaskSpec,
+        registries: &PullOptions,
+    ) -> Result<Option<String>> {
+        let container = task.container.get_or_insert_default();
+        let reference = named(container)?;
+        log_in(container, &reference, registries).await?;
+        let is_refused = self.try_credentials(container, &reference, registries).await;
+        let name = reference.familiar_name();
+        Ok(is_refused
+            .then(|| format!("the registry does not give {name} for these credentials: `skep login` renews them\n")))
+    }
+
+    /// Finds out whether the registry refuses the credentials that are sent along, and notes that.
+    async fn try_credentials(
+        &self,
+        container: &mut ContainerSpec,
+        reference: &Reference,
+        registries: &PullOptions,
+    ) -> bool {
+        if container.registry_auth.is_empty() || self.silent_registries().contains(reference.domain()) {
+            return false;
+        }
+        match tokio::time::timeout(TRIAL_PATIENCE, skep_image::resolve_digest(reference, registries)).await {
+            Ok(outcome) => outcome.is_err_and(|error| note_refusal(container, &error)),
+            Err(_) => {
+                self.silent_registries().insert(reference.domain().to_owned());
+                false
+            }
+        }
     }
 
     /// An image that no registry gives, if there is one for all nodes, and what the user is told. With `is_away`, one that is here
@@ -201,15 +238,6 @@ fn note_refusal(container: &mut ContainerSpec, failure: &PullError) -> bool {
     false
 }
 
-/// Finds out whether the registry refuses the credentials that are sent along, and notes that.
-async fn try_credentials(container: &mut ContainerSpec, reference: &Reference, registries: &PullOptions) -> bool {
-    if container.registry_auth.is_empty() {
-        return false;
-    }
-    let tried = tokio::time::timeout(TRIAL_PATIENCE, skep_image::resolve_digest(reference, registries)).await;
-    matches!(tried, Ok(Err(error)) if note_refusal(container, &error))
-}
-
 /// Sends the caller's credentials along.
 async fn log_in(container: &mut ContainerSpec, reference: &Reference, registries: &PullOptions) -> Result<()> {
     let given = registries.credentials.as_ref().or(registries.registry_credentials.as_ref());
@@ -220,20 +248,6 @@ async fn log_in(container: &mut ContainerSpec, reference: &Reference, registries
     container.registry_login.clear();
     container.registry_auth = sent.map(|credentials| credentials.to_registry_auth_header()).unwrap_or_default();
     Ok(())
-}
-
-/// Sends the caller's credentials along, and leaves the image as it is named. Returns a warning where they are refused.
-///
-/// # Errors
-/// The name is none, or the credentials cannot be read.
-pub(super) async fn send_credentials(task: &mut TaskSpec, registries: &PullOptions) -> Result<Option<String>> {
-    let container = task.container.get_or_insert_default();
-    let reference = named(container)?;
-    log_in(container, &reference, registries).await?;
-    let is_refused = try_credentials(container, &reference, registries).await;
-    let name = reference.familiar_name();
-    Ok(is_refused
-        .then(|| format!("the registry does not give {name} for these credentials: `skep login` renews them\n")))
 }
 
 /// A tag that could not be resolved stays what it has been in `present`: else all tasks would be replaced, by whatever their nodes

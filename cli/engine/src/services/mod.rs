@@ -247,7 +247,7 @@ impl Swarm {
             let unresolved = self.settle_image(task, &registries()?, pinning).await?;
             warning = unresolved.map(|warning| image::keep_digest(task, present.task.as_ref(), warning));
         } else if pinning.with_auth {
-            warning = image::send_credentials(task, &registries()?).await?;
+            warning = self.send_credentials(task, &registries()?).await?;
         }
         Ok(turned_round.into_iter().chain(unbalanced).chain(warning).collect())
     }
@@ -366,8 +366,9 @@ impl Swarm {
             return given_up("its update is paused: promote it, update it again or roll it back first".to_owned());
         }
         let request = ListTasksRequest { service_ids: vec![service.id.to_string()], ..ListTasksRequest::default() };
-        let mut tasks = self.client().list_tasks(request).await?.tasks.into_iter().map(model::Task::from);
-        match tasks.any(|task| task.ends_moves(requested_at_ns)) {
+        let tasks = self.client().list_tasks(request).await?.tasks;
+        let tasks: Vec<model::Task> = tasks.into_iter().map(Into::into).collect();
+        match model::Task::ends_moves(&tasks, requested_at_ns) {
             true => given_up(format!("one of them fails: see `skep service ps {name}`")),
             false => Ok(()),
         }

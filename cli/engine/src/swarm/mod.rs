@@ -17,6 +17,9 @@ pub mod start;
 pub mod tokens;
 pub mod usage;
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{
     self, Cluster, ClusterSpec, GetClusterRequest, InfoRequest, ListNetworksRequest, RotateRoot, UpdateClusterRequest,
@@ -45,6 +48,7 @@ pub struct Swarm {
     client: Client,
     /// The node through which it is asked.
     engine: Engine,
+    silent_registries: Arc<Mutex<BTreeSet<String>>>,
 }
 
 /// The same error, but for what is not there, which has words of its own.
@@ -62,7 +66,7 @@ impl Engine {
     /// [`ErrorKind::Forbidden`] for callers who are not root, [`ErrorKind::NotInSwarm`], and
     /// [`ErrorKind::Unavailable`] where the agent does not run.
     pub async fn swarm(&self) -> Result<Swarm> {
-        Ok(Swarm { client: self.agent().await?, engine: self.clone() })
+        Ok(Swarm { client: self.agent().await?, engine: self.clone(), silent_registries: Arc::default() })
     }
 }
 
@@ -178,6 +182,11 @@ pub struct HowToJoin {
 impl Swarm {
     pub(crate) fn engine(&self) -> &Engine {
         &self.engine
+    }
+
+    /// Those that have not said in time whether they take a password: a stack waits for each once, not for each service.
+    pub(crate) fn silent_registries(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.silent_registries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn client(&self) -> &Client {
