@@ -48,6 +48,11 @@ pub(super) fn question(message: &[u8]) -> Option<&[u8]> {
     message.get(HEADER_LENGTH..end + 5)
 }
 
+/// The same for all requests that ask the same.
+pub(super) fn subject(request: &[u8]) -> Vec<u8> {
+    question(request).unwrap_or_default().to_ascii_lowercase()
+}
+
 /// Whether an answer says that this server could not help, and another may.
 pub(super) fn is_no_help(answer: &[u8]) -> bool {
     const SERVFAIL: u8 = 2;

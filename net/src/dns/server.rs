@@ -261,7 +261,7 @@ impl Server {
     }
 
     fn forward(&mut self, question: &[u8], message: Message, own: Option<Vec<u8>>, origin: Origin, now: Instant) {
-        let servers = self.silence.in_order(self.upstream.servers(), now);
+        let servers = self.silence.in_order(self.upstream.servers(), question, now);
         if servers.is_empty() {
             // Where nobody is to be asked, what we do not know does not exist. A machine may have no server yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
@@ -306,7 +306,7 @@ impl Server {
         match forward.receive(&self.epoll, token) {
             Ok(None) => {}
             Ok(Some(mut bytes)) => {
-                self.silence.heard(forward.server);
+                self.silence.heard(forward.server, &forward.inquiry.question);
                 bytes[..2].copy_from_slice(&forward.inquiry.message.metadata.id.to_be_bytes());
                 if answer::is_no_help(&bytes) {
                     let server = forward.server;
@@ -396,9 +396,12 @@ impl Server {
 
     fn expire(&mut self, now: Instant) {
         self.clients.retain(|_, client| client.deadline > now);
-        let late = self.forwards.iter().filter(|(_, forward)| forward.deadline <= now);
-        for (token, server) in late.map(|(token, forward)| (*token, forward.server)).collect::<Vec<_>>() {
-            self.silence.missed(server, now);
+        let mut late = Vec::new();
+        for (token, forward) in self.forwards.iter().filter(|(_, forward)| forward.deadline <= now) {
+            self.silence.missed(forward.server, &forward.inquiry.question, now);
+            late.push(*token);
+        }
+        for token in late {
             self.retry(token, now);
         }
     }

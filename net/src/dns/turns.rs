@@ -18,8 +18,7 @@ impl Turns {
         if self.0.len() > KEPT_MAX {
             self.0.clear();
         }
-        let question = answer::question(request).unwrap_or_default().to_ascii_lowercase();
-        let turn = self.0.entry((question, transport)).or_insert_with(first);
+        let turn = self.0.entry((answer::subject(request), transport)).or_insert_with(first);
         *turn = turn.wrapping_add(1);
         *turn
     }

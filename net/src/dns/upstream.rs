@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 
 use skep_common::resolv_conf::{ResolvConf, SERVERS_MAX};
 
+use super::answer;
 use crate::names;
 
-/// After so many questions in a row without an answer a server is asked last. Fewer may be for one name that it cannot find out,
-/// and the next server may not know all that it does.
-const MISSES_MAX: u32 = 8;
-/// So often such a server gets one question in its turn all the same.
+/// A server that has left a question unanswered so often gets it last. One datagram may just be lost.
+const MISSES_MAX: u32 = 2;
+/// So often it gets that question in its turn all the same.
 const TRIALS_APART: Duration = Duration::from_secs(5);
+/// So many questions are remembered; then all begin anew.
+const KEPT_MAX: usize = 256;
 
 /// Who is asked for names that are not ours.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,34 +42,38 @@ impl Upstream {
     }
 }
 
-/// Servers that have left questions unanswered: how many since their last answer, and when they have their turn again.
+/// Questions that servers have left unanswered: how often, and when they get them in their turn again. A server's silence about one
+/// name says nothing about another, which the next server may not know, or know otherwise.
 #[derive(Debug, Default)]
-pub(super) struct Silence(BTreeMap<SocketAddr, (u32, Instant)>);
+pub(super) struct Silence(BTreeMap<(SocketAddr, Vec<u8>), (u32, Instant)>);
 
 impl Silence {
-    /// A server has not answered in time.
-    pub(super) fn missed(&mut self, server: SocketAddr, now: Instant) {
-        let (misses, trial) = self.0.entry(server).or_insert((0, now));
+    /// A server has not answered a request in time.
+    pub(super) fn missed(&mut self, server: SocketAddr, request: &[u8], now: Instant) {
+        if self.0.len() > KEPT_MAX {
+            self.0.clear();
+        }
+        let (misses, trial) = self.0.entry((server, answer::subject(request))).or_insert((0, now));
         (*misses, *trial) = (misses.saturating_add(1), now + TRIALS_APART);
     }
 
-    /// It has answered something.
-    pub(super) fn heard(&mut self, server: SocketAddr) {
-        self.0.remove(&server);
+    /// It has answered one.
+    pub(super) fn heard(&mut self, server: SocketAddr, request: &[u8]) {
+        self.0.remove(&(server, answer::subject(request)));
     }
 
-    /// As they are asked now. Else every question would wait for a dead one, and take the room of the next.
-    pub(super) fn in_order(&mut self, servers: Vec<SocketAddr>, now: Instant) -> Vec<SocketAddr> {
-        let (mut first, last): (Vec<_>, Vec<_>) =
-            servers.into_iter().partition(|server| match self.0.get_mut(server) {
-                Some((misses, _)) if *misses < MISSES_MAX => true,
-                Some((_, trial)) if now < *trial => false,
-                Some((_, trial)) => {
-                    *trial = now + TRIALS_APART;
-                    true
-                }
-                None => true,
-            });
+    /// As they are asked now. Else a client that asks often would wait for a dead one each time, until there is no room for more.
+    pub(super) fn in_order(&mut self, servers: Vec<SocketAddr>, request: &[u8], now: Instant) -> Vec<SocketAddr> {
+        let has_turn = |server: &SocketAddr| match self.0.get_mut(&(*server, answer::subject(request))) {
+            Some((misses, _)) if *misses < MISSES_MAX => true,
+            Some((_, trial)) if now < *trial => false,
+            Some((_, trial)) => {
+                *trial = now + TRIALS_APART;
+                true
+            }
+            None => true,
+        };
+        let (mut first, last): (Vec<_>, Vec<_>) = servers.into_iter().partition(has_turn);
         first.extend(last);
         first
     }
@@ -97,17 +103,19 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_server_is_asked_last_until_it_answers_again() {
-        let [dead, alive] = ["10.0.0.1:53", "10.0.0.2:53"].map(|server| server.parse().unwrap());
+    fn a_server_gets_last_what_it_is_silent_about_until_it_answers() {
+        let [own, other] = ["10.0.0.1:53", "10.0.0.2:53"].map(|server| server.parse().unwrap());
+        let [lame, known] = [b'a', b'b'].map(|name| [&[0; 12][..], &[1, name, 0, 0, 1, 0, 1]].concat());
         let (mut silence, now) = (Silence::default(), Instant::now());
-        let first = |silence: &mut Silence, at| silence.in_order(vec![dead, alive], at)[0];
+        let first = |silence: &mut Silence, request: &[u8], at| silence.in_order(vec![own, other], request, at)[0];
         for _ in 0..MISSES_MAX {
-            assert_eq!(first(&mut silence, now), dead);
-            silence.missed(dead, now);
+            assert_eq!(first(&mut silence, &lame, now), own);
+            silence.missed(own, &lame, now);
         }
+        assert_eq!(first(&mut silence, &known, now), own);
         let later = now + TRIALS_APART;
-        assert_eq!([now, later, later].map(|at| first(&mut silence, at)), [alive, dead, alive]);
-        silence.heard(dead);
-        assert_eq!(first(&mut silence, later), dead);
+        assert_eq!([now, later, later].map(|at| first(&mut silence, &lame, at)), [other, own, other]);
+        silence.heard(own, &lame);
+        assert_eq!(first(&mut silence, &lame, later), own);
     }
 }
