@@ -178,7 +178,7 @@ mod tests {
     use super::*;
     use crate::executor::{Controller, ExecutorError};
     use crate::model::{AssignedNetwork, NetworkTables, NodeDescription, Task, TaskId};
-    use crate::sim::managers::VirtualClock;
+    use crate::surroundings::HandClock;
 
     /// A machine on which the network `broken` cannot be made at the first attempt, or never.
     #[derive(Default)]
@@ -276,22 +276,30 @@ mod tests {
         running.await.unwrap();
     }
 
-    #[tokio::test(start_paused = true)]
+    /// In small steps, before each of which the others do what is due.
+    async fn pass(clock: &HandClock, duration: Duration) {
+        for _ in 0..duration.as_millis() / 5 {
+            tokio::task::yield_now().await;
+            clock.advance(Duration::from_millis(5));
+        }
+    }
+
+    #[tokio::test]
     async fn changes_put_no_look_off() {
         for apart in [Duration::from_secs(9), SETTLE / 2] {
             let (wanting, receiver) = watch::channel(None);
-            let (stop, clock) = (CancellationToken::new(), Arc::new(VirtualClock::new()));
+            let (stop, clock) = (CancellationToken::new(), Arc::new(HandClock::at(0)));
             let machine = Arc::new(Machine { attempts: 1.into(), ..Machine::default() });
             let surroundings = Surroundings { clock: clock.clone(), ..Surroundings::system() };
             let carried = watch::Sender::default();
-            let running = tokio::spawn(run(machine.clone(), surroundings.clone(), receiver, carried, stop.clone()));
+            let running = tokio::spawn(run(machine.clone(), surroundings, receiver, carried, stop.clone()));
             let last = (0..).take_while(|number| apart * *number < REPAIR * 7 / 2).last().unwrap();
             for number in 0..=last {
                 let network = NodeNetwork { data_path_addr: number.to_string(), ..NodeNetwork::default() };
                 wanting.send(Some(Wanted { network: Arc::new(network), set: None })).unwrap();
-                surroundings.clock.sleep(apart).await;
+                pass(&clock, apart).await;
             }
-            surroundings.clock.sleep(SETTLE * 2).await;
+            pass(&clock, SETTLE * 2).await;
             stop.cancel();
             running.await.unwrap();
             let (looks, given) = machine.looks.lock().unwrap().clone();
