@@ -1,7 +1,8 @@
 //! Changing what differs between two states of our table, and nothing else: counters go on counting, and the cost is that of
 //! the change, however many services there are.
 //!
-//! Used by apply where it is known what the table holds. One transaction, as everywhere: a packet meets the old or the new one.
+//! Used by apply where it is known what the table holds. One transaction, as everywhere: a packet meets the old rules or the new
+//! ones. Each lookup goes by the elements as they are at its own moment, though, for which plans provide.
 
 use std::collections::{BTreeMap, BTreeSet};
 

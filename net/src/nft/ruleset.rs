@@ -364,11 +364,11 @@ pub(crate) fn link_key(name: &str) -> Vec<u8> {
     link_name(name)
 }
 
-/// `fib daddr type local`.
-pub(crate) fn to_this_machine() -> Rule {
+/// `fib daddr type local`, or `fib daddr type != local`.
+pub(crate) fn to_this_machine(equal: bool) -> Rule {
     vec![
         Expression::DestinationType { word: 0 },
-        Expression::Compare { equal: true, value: ADDRESS_LOCAL.to_ne_bytes().to_vec() },
+        Expression::Compare { equal, value: ADDRESS_LOCAL.to_ne_bytes().to_vec() },
     ]
 }
 
@@ -489,11 +489,6 @@ pub(crate) fn protocol(protocol: PortProtocol) -> Rule {
 pub(crate) fn control_messages(family: Family) -> Rule {
     let number = if family == Family::Ipv4 { ICMP } else { ICMPV6 };
     vec![load_protocol(0), Expression::Compare { equal: true, value: vec![number] }]
-}
-
-/// `meta l4proto != PROTOCOL`.
-pub(crate) fn other_protocol(protocol: PortProtocol) -> Rule {
-    vec![load_protocol(0), Expression::Compare { equal: false, value: vec![protocol.number()] }]
 }
 
 /// `ct mark != 0 meta mark set ct mark`.

@@ -5,10 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::near::{self, Near};
 use super::sandbox::bridge_name;
-use super::{Residents, guard, mesh, strangers};
-use crate::ids::{NetworkId, ServiceId};
+use super::{Residents, guard, mesh, near, strangers};
+use crate::ids::NetworkId;
 use crate::intent::{NodeIntent, OverlayIntent, PortMapping};
 use crate::model::{Family, Firewall};
 use crate::nft::ruleset::{self, Value, rule};
@@ -76,17 +75,17 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
     let node = state.node.as_ref().filter(|_| has_near);
     let residents = node.and_then(|node| Some(Residents::with_tasks_here(&node.intent, &node.ingress()?.id)));
     let near = residents.map(|residents| near::near(state, &residents, family)).unwrap_or_default();
-    maps.extend(port_maps(state, family, mesh, &near));
-    maps.extend(open_ports(state, networks, family));
-    let mut publish = translate(family);
+    let [mut any, mut one] = port_maps(state, family);
     let mut chains = Vec::new();
     // Also while none is near: the first that is changes nothing but what is its own.
     if let Some(mesh) = mesh {
-        let (leading, choosing) = near::chains(&near, family, mesh);
+        let (leading, choosing) = near::chains(&near, family, mesh, &any);
         maps.extend(leading);
         chains = choosing;
-        publish.push(rule([ruleset::to_this_machine(), port(0), vec![E::VerdictMap { map: near::NEAR.to_owned() }]]));
+        add_mesh_ports(state, mesh, &mut any, &mut one);
     }
+    maps.extend([any, one].into_iter().chain(open_ports(state, networks, family)));
+    let publish = translate(family, mesh.is_some());
     let mut publish_local = publish.clone();
     let treatment = match family {
         Family::Ipv4 => state.kernel.ipv4,
@@ -123,13 +122,19 @@ fn mesh_entry(state: &State, family: Family) -> Option<IpAddr> {
 }
 
 /// From published ports to containers: those of one address first.
-fn translate(family: Family) -> Vec<Rule> {
+///
+/// A packet may meet rules from before a change and maps from after it, and so find no task that is near: the balancer has all
+/// of the mesh's ports behind those, whatever their tasks do.
+fn translate(family: Family, has_mesh: bool) -> Vec<Rule> {
     let into = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
-    vec![
-        rule([ruleset::to_this_machine(), address, port(ruleset::words(family)), into(ADDRESS_PORTS)]),
-        rule([ruleset::to_this_machine(), port(0), into(PORTS)]),
-    ]
+    let mut rules = vec![
+        rule([ruleset::to_this_machine(false), ruleset::accept()]),
+        rule([address, port(ruleset::words(family)), into(ADDRESS_PORTS)]),
+    ];
+    rules.extend(has_mesh.then(|| rule([port(0), vec![E::VerdictMap { map: near::NEAR.to_owned() }]])));
+    rules.push(rule([port(0), into(PORTS)]));
+    rules
 }
 
 /// Nothing from outside may address 127.0.0.0/8: a port published there is this machine's alone, and translation comes before the
@@ -140,7 +145,7 @@ fn guard_host(networks: &[&NetworkDefinition]) -> Vec<Rule> {
     let from_outside = |is_own| rule([is_own, ruleset::incoming_link("lo", false), ruleset::discard()]);
     let isolated = networks.iter().filter(|network| network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated);
     let isolated = isolated.map(|network| {
-        rule([ruleset::incoming_link(&bridge_name(network), true), ruleset::to_this_machine(), ruleset::discard()])
+        rule([ruleset::incoming_link(&bridge_name(network), true), ruleset::to_this_machine(true), ruleset::discard()])
     });
     // Frames to the addresses that no bridge passes on (IEEE 802.1D, table 7-10) are taken up at its port, past all rules for frames.
     let by_port = rule([ruleset::incoming_link_begins(names::VETH_PREFIX, true), ruleset::discard()]);
@@ -155,7 +160,8 @@ fn loopback(family: Family) -> IpNet {
     }
 }
 
-fn port_maps(state: &State, family: Family, mesh: Option<IpAddr>, near: &[Near<'_>]) -> [Map; 2] {
+/// The containers' own ports: on every address, and on one.
+fn port_maps(state: &State, family: Family) -> [Map; 2] {
     let (address, data) = match family {
         Family::Ipv4 => (Key::Address, Data::AddressAndPort),
         Family::Ipv6 => (Key::Ipv6Address, Data::Ipv6AddressAndPort),
@@ -177,9 +183,6 @@ fn port_maps(state: &State, family: Family, mesh: Option<IpAddr>, near: &[Near<'
                 one.elements.push(([ruleset::octets(port.host_ip), key].concat(), value));
             }
         }
-    }
-    if let Some(mesh) = mesh {
-        add_mesh_ports(state, mesh, near, &mut any, &mut one);
     }
     [any, one]
 }
@@ -210,12 +213,10 @@ fn open_ports(state: &State, networks: &[&NetworkDefinition], family: Family) ->
     (!open.is_empty()).then(|| guard::set(OPEN, &[address, Key::Protocol, Key::Port], keys))
 }
 
-/// Ports of the routing mesh, which is entered at `mesh`, where no container has them; but for services that are `near`.
-fn add_mesh_ports(state: &State, mesh: IpAddr, near: &[Near<'_>], any: &mut Map, one: &mut Map) {
+/// Ports of the routing mesh, which is entered at `mesh`, where no container has them.
+fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
     let mut taken: BTreeSet<Vec<u8>> = any.elements.iter().chain(&one.elements).map(|(key, _)| key.clone()).collect();
-    let near: BTreeSet<&ServiceId> = near.iter().map(|near| &near.service.id).collect();
-    let services =
-        state.node.iter().flat_map(|node| &node.intent.services).filter(|service| !near.contains(&service.id));
+    let services = state.node.iter().flat_map(|node| &node.intent.services);
     for port in services.flat_map(|service| &service.ports) {
         let number = ruleset::port_key(port.protocol, port.published);
         let (map, key) = match port.host_ip {

@@ -25,6 +25,17 @@ use crate::nft::{Chain, E, Hook, Rule, Ruleset};
 use crate::results::Endpoint;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
+/// Of a task's namespace (Documentation/networking/ip-sysctl.rst).
+const SETTINGS: [(&str, &str); 4] = [
+    // Connections, and what the kernel itself answers, go back by the mark that they came with.
+    ("net/ipv4/tcp_fwmark_accept", "1"),
+    ("net/ipv4/fwmark_reflect", "1"),
+    ("net/ipv6/fwmark_reflect", "1"),
+    // The kernel would look for the socket of a client's second connection before that has its other port, and find the first one's,
+    // for a minute after its end, too. This counts for IPv6 as well.
+    ("net/ipv4/ip_early_demux", "0"),
+];
+
 /// The leg by which a sandbox is on the mesh's network.
 pub(super) fn leg<'a>(state: &State, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
     let ingress = state.node.as_deref().and_then(NodeRecord::ingress)?;
@@ -38,21 +49,14 @@ pub(super) fn ways_back(state: &State, record: &SandboxRecord, space: &mut Space
     let beside = |entry: &Ipv4Addr| subnet.map(|subnet| IpAddr::from(ipv6::beside(subnet, *entry)));
     let entries = node.mesh_entries.iter().flat_map(|entry| std::iter::once((*entry).into()).chain(beside(entry)));
     space.ways_back = entries.map(|entry| WayBack { link: leg.interface.clone(), entry }).collect();
-    for (name, value) in [
-        // Connections, and what the kernel itself answers, go back by the mark that they came with.
-        ("net/ipv4/tcp_fwmark_accept", "1"),
-        ("net/ipv4/fwmark_reflect", "1"),
-        ("net/ipv6/fwmark_reflect", "1"),
-    ] {
-        space.sysctls.insert(name.to_owned(), value.to_owned());
-    }
+    space.sysctls.extend(SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())));
     // Clients are anywhere: the way to them by the task's own routes is another one.
     space.sysctls.insert(format!("net/ipv4/conf/{}/rp_filter", leg.interface), "2".to_owned());
 }
 
 /// Whether a setting of a sandbox is one that the mesh needs.
 pub(super) fn needs(sysctl: &str) -> bool {
-    sysctl.ends_with("fwmark_accept") || sysctl.ends_with("fwmark_reflect") || sysctl.ends_with("/rp_filter")
+    SETTINGS.iter().any(|(name, _)| *name == sysctl) || sysctl.ends_with("/rp_filter")
 }
 
 /// A leg's addresses, with the lengths of their subnets.
@@ -88,8 +92,12 @@ pub(super) fn rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Rulese
     let zone = rule([incoming(), vec![ruleset::load_end_of_sender(0), E::SetZone { word: 0 }]]);
     let mark =
         rule([incoming(), vec![ruleset::load_sender(0), E::SetMark { word: 0 }, E::SetConnectionMark { word: 0 }]]);
-    // Connections have the mark by themselves.
-    let restore = rule([ruleset::other_protocol(PortProtocol::Tcp), ruleset::restore_mark()]);
+    // A socket's own mark will not do: one in TIME_WAIT answers the next client with its port, who may have come another way, and
+    // gets no further before he has that answer.
+    let restore = vec![
+        ruleset::restore_mark(),
+        rule([outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { word: 0 }]]),
+    ];
     let only = |accepted: Vec<Rule>| -> Vec<Rule> {
         let accepted = accepted.into_iter().map(|it| rule([it, ruleset::accept()]));
         accepted.chain([rule([transports(), ruleset::discard()])]).collect()
@@ -105,7 +113,7 @@ pub(super) fn rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Rulese
         Chain::base("mesh", "nat", Hook::Prerouting, -100, redirects),
         Chain::base("mesh-in", "filter", Hook::Input, 0, let_in),
         Chain::base("mesh-through", "filter", Hook::Forward, 0, no_way_through),
-        Chain::base("mesh-back", "route", Hook::Output, -150, vec![restore]),
+        Chain::base("mesh-back", "route", Hook::Output, -150, restore),
         Chain::base("mesh-out", "filter", Hook::Output, 0, let_out),
     ]);
 }

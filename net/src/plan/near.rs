@@ -92,11 +92,17 @@ fn door(record: &SandboxRecord, port: &PublishedPort, family: Family) -> Option<
     Some((address, target))
 }
 
-/// The host's chains for the ports of these services, and the maps that lead to them and on; `mesh` is the balancer.
-pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr) -> (Vec<Map>, Vec<Chain>) {
+/// The host's chains for the ports of these services, and the maps that lead to them and on; `mesh` is the balancer. Ports that
+/// are `of_containers` stay theirs.
+pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr, of_containers: &Map) -> (Vec<Map>, Vec<Chain>) {
     let data = if family == Family::Ipv4 { Data::AddressAndPort } else { Data::Ipv6AddressAndPort };
     let (mut maps, mut chains) = (vec![Map::new(NEAR, &[Key::Protocol, Key::Port], Data::Verdict)], Vec::new());
+    let taken: BTreeSet<&Vec<u8>> = of_containers.elements.iter().map(|(key, _)| key).collect();
     for (near, port) in near.iter().flat_map(|near| near.service.ports.iter().map(move |port| (near, port))) {
+        let key = ruleset::port_key(port.protocol, port.published);
+        if taken.contains(&key) {
+            continue;
+        }
         let name = format!("{}-{}", port.protocol, port.published);
         let doors = near.tasks.values().filter_map(|record| door(record, port, family));
         let others = std::iter::repeat_n((mesh, port.published), near.elsewhere);
@@ -107,8 +113,7 @@ pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr) -> (Vec<Ma
         let modulus = u32::try_from(numbered.elements.len()).unwrap_or(u32::MAX);
         let map = numbered.name.clone();
         let choose = vec![E::NumberGenerator { modulus, offset: 0 }, E::InMap { map }, E::Dnat { family, port: true }];
-        let key = ruleset::port_key(port.protocol, port.published);
-        maps[0].elements.push((key, Value::Verdict(Verdict::Goto(name.clone()))));
+        maps[0].elements.push((key, Value::Verdict(Verdict::Jump(name.clone()))));
         maps.push(numbered);
         chains.push(Chain::plain(name, vec![choose]));
     }

@@ -1,11 +1,13 @@
 //! Overlays, virtual addresses and the routing mesh between two machines, on a real kernel.
 //!
-//! The load balancer is the one the kernel has: nftables here, IPVS where ip_vs is loaded.
+//! The load balancer is the one the kernel has: nftables here, IPVS where ip_vs is loaded. With `SKEP_LAB_MIXED`, as in the
+//! lab, the first machine has nftables all the same.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
 
 mod changes;
 mod checksums;
+mod churn;
 #[path = "../common/mod.rs"]
 mod common;
 mod datagrams;
@@ -76,7 +78,8 @@ fn wire() -> (Machine, [Node; 2]) {
         inside(&path, "ip", &["addr", "add", &format!("{address}/24"), "dev", "eth0"]);
         inside(&path, "ip", &["link", "set", "eth0", "up"]);
         let net = Net::open(NetPaths::new(directory.join("root"), directory.join("run"))).unwrap();
-        Node { path, net, address, index }
+        let is_other = index == 0 && std::env::var_os("SKEP_LAB_MIXED").is_some();
+        Node { path, net: net.with_load_balancer(is_other.then_some(Backend::Nftables)), address, index }
     });
     (machine, nodes)
 }
