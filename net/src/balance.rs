@@ -3,8 +3,8 @@
 //! Used by plan, in the namespaces that hold virtual addresses. Both spread new connections to a
 //! virtual address (any port), or to a published port, over the serving backends; both
 //! make them appear to come from the balancer's own address where answers would not come back through it otherwise;
-//! both let a backend that stopped serving keep the connections it has. Some services are balanced by nftables on every
-//! kernel: `is_for_rules` says which, and why.
+//! both let a backend that stopped serving keep the connections it has. Some connections are balanced by nftables on every
+//! kernel: `IpvsBalancer` says which, and why.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -115,64 +115,38 @@ pub(crate) const FIRST_MARK: u32 = 0x100;
 /// So many services have marks on a node; one on several networks counts for each.
 pub(crate) const SERVICES_MAX: usize = (u32::MAX / SLOTS - FIRST_MARK) as usize;
 
-/// Some of the services, and the maps that lead to them.
+/// The maps that lead to services.
 #[derive(Clone, Copy)]
-struct Part {
-    contains: fn(&Virtual) -> bool,
+struct Entries {
     /// From virtual addresses.
     addresses: &'static str,
     /// From published ports.
     ports: &'static str,
 }
 
-const ALL: Part = Part { contains: |_| true, addresses: "addresses", ports: "ports" };
-const BY_IPVS: Part = Part { contains: |service| !service.is_for_rules(), ..ALL };
-const BY_RULES: Part = Part { contains: Virtual::is_for_rules, addresses: "ruled-addresses", ports: "ruled-ports" };
+const TO_CHAINS: Entries = Entries { addresses: "addresses", ports: "ports" };
+const TO_MARKS: Entries = Entries { addresses: "marked-addresses", ports: "marked-ports" };
 
-/// Whether a service with ports of these protocols is left to nftables also where there is IPVS: that has one time-out for all
-/// connections, chooses for a client another backend than nodes without it, and leads senders over UDP to their backend until it is
-/// gone.
-pub(crate) fn is_for_rules(
-    balance: Balance,
-    idle_seconds: Option<u32>,
-    mut ports: impl Iterator<Item = PortProtocol>,
-) -> bool {
-    idle_seconds.is_some() || balance == Balance::Source || ports.any(|protocol| protocol == PortProtocol::Udp)
-}
-
-impl Virtual {
-    fn is_for_rules(&self) -> bool {
-        is_for_rules(self.balance, self.idle_seconds, self.ports.iter().map(|(protocol, _)| *protocol))
-    }
-}
-
-/// Marks packets by rules, and leaves the rest to IPVS.
+/// Marks packets for IPVS, and has the others balanced as [`NftablesBalancer`] does: UDP, whose senders IPVS leads to their backend
+/// until that is gone; services with a time-out, as it has one for all; and those that keep a client at his backend, for whom it would
+/// choose another than nodes without it. Both know all services, so that connections outlast a service's move from one to the other.
 struct IpvsBalancer;
 
 impl LoadBalancer for IpvsBalancer {
     fn arrange(&self, balancing: &Balancing, space: &mut Space) {
         let mark = |service: &Virtual| Value::Octets(service.mark.to_ne_bytes().to_vec());
-        let mut maps = vec![transports_set()];
-        maps.extend(entries(balancing, BY_IPVS, Notation::Ipv4, Data::Mark, mark, |_| true));
-        let set = |lookup: Rule| rule([lookup, vec![E::SetMark { word: 0 }]]);
-        let by_address = set(rule([transports(), by_address(BY_IPVS.addresses)]));
-        let by_port = |entry: &String| set(rule([ruleset::incoming_link(entry, true), by_port(BY_IPVS.ports)]));
-        let by_port = balancing.entry.as_ref().map(by_port);
-        let mut chains = vec![Chain::base("mark", "filter", Hook::Input, -150, vec![by_address])];
-        chains.extend(by_port.map(|rule| Chain::base("mark-ports", "filter", Hook::Prerouting, -150, vec![rule])));
+        let is_marked = |service: &Virtual| service.idle_seconds.is_none() && service.balance != Balance::Source;
         // Only a connection's first packet meets the rules of NAT, and it still has its mark then.
-        let balanced: [fn() -> Rule; 2] = [ruleset::marked, ruleset::translated];
-        let has_others = balancing.services.iter().any(BY_RULES.contains);
-        if has_others {
-            chains.extend(enter(balancing, BY_RULES, Notation::Ipv4, &mut maps));
-        }
-        let balanced = if has_others { &balanced[..] } else { &balanced[..1] };
-        let leave = leave(balancing, Notation::Ipv4, balanced, &mut maps);
-        chains.push(Chain::base("leave", "nat", Hook::Postrouting, 100, leave));
-        space.firewall = Some(Firewall::new(Ruleset { maps, chains, ..Ruleset::default() }));
-        let services = || balancing.services.iter().filter(|service| (BY_IPVS.contains)(service));
-        space.services = services().map(|service| (service.mark, service.backends.clone())).collect();
-        space.balances = services().map(|service| (service.mark, service.balance)).collect();
+        let mut ruleset = translating(balancing, Notation::Ipv4, Some(ruleset::marked));
+        ruleset.maps.extend(entries(balancing, TO_MARKS, Notation::Ipv4, Data::Mark, mark, is_marked));
+        let set = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { word: 0 }];
+        let mut rules = vec![rule([ruleset::protocol(PortProtocol::Udp), ruleset::accept()])];
+        rules.extend(look_up(balancing, TO_MARKS, Family::Ipv4, set));
+        ruleset.chains.push(Chain::base("mark", "filter", Hook::Prerouting, -150, rules));
+        space.firewall = Some(Firewall::new(ruleset));
+        space.services = balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
+        let balance = |service: &Virtual| if is_marked(service) { service.balance } else { Balance::RoundRobin };
+        space.balances = balancing.services.iter().map(|service| (service.mark, balance(service))).collect();
         for name in ["conntrack", "expire_nodest_conn", "expire_quiescent_template"] {
             space.sysctls.insert(format!("net/ipv4/vs/{name}"), "1".to_owned());
         }
@@ -188,36 +162,38 @@ struct NftablesBalancer;
 
 impl LoadBalancer for NftablesBalancer {
     fn arrange(&self, balancing: &Balancing, space: &mut Space) {
-        space.firewall = Some(Firewall::new(translating(balancing, Notation::Ipv4)));
+        space.firewall = Some(Firewall::new(translating(balancing, Notation::Ipv4, None)));
     }
 }
 
 /// Balances the IPv6 addresses that go with those of IPv4: by nftables on every kernel, as one way is enough for both.
 pub(crate) fn arrange_ipv6(balancing: &Balancing, subnet: Ipv6Net, space: &mut Space) {
-    space.firewall_ipv6 = Some(Firewall::new(translating(balancing, Notation::Ipv6(subnet))));
+    space.firewall_ipv6 = Some(Firewall::new(translating(balancing, Notation::Ipv6(subnet), None)));
 }
 
-/// The rules that choose a backend for each connection, and lead it there and back.
-fn translating(balancing: &Balancing, notation: Notation) -> Ruleset {
+/// The rules that choose a backend for each connection, but for those that go `by_ipvs`, and lead it there and back.
+fn translating(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
     let mut maps = vec![transports_set()];
-    let mut chains = enter(balancing, ALL, notation, &mut maps);
-    let leave = leave(balancing, notation, &[ruleset::translated], &mut maps);
+    let mut chains = enter(balancing, notation, by_ipvs, &mut maps);
+    let mut balanced = Vec::from_iter(by_ipvs);
+    balanced.push(ruleset::translated);
+    let leave = leave(balancing, notation, &balanced, &mut maps);
     chains.push(Chain::base("leave", "nat", Hook::Postrouting, 100, leave));
     Ruleset { layer: notation.family().into(), maps, chains }
 }
 
-/// The chains that choose a backend for each connection to some of the services, and lead it there.
+/// The chains that choose a backend for each connection, and lead it there.
 ///
 /// A service's chain only marks the connection with one of its slots, and one map has the backends of all slots. With a map for
 /// each service the kernel would, for each change, look through all maps for a name, and check all chains again
 /// (`nf_tables_newrule` in net/netfilter/nf_tables_api.c: it does so for any rule that looks something up or translates).
-fn enter(balancing: &Balancing, part: Part, notation: Notation, maps: &mut Vec<Map>) -> Vec<Chain> {
+fn enter(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule>, maps: &mut Vec<Map>) -> Vec<Chain> {
     let family = notation.family();
     let jump = |service: &Virtual| Value::Verdict(Verdict::Goto(chain_name(service)));
     let is_served = |service: &Virtual| !serving(service).is_empty();
-    maps.extend(entries(balancing, part, notation, Data::Verdict, jump, is_served));
+    maps.extend(entries(balancing, TO_CHAINS, notation, Data::Verdict, jump, is_served));
     let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], notation.data()));
-    for service in balancing.services.iter().filter(|service| (part.contains)(service) && is_served(service)) {
+    for service in balancing.services.iter().filter(|service| is_served(service)) {
         let by_source = service.balance == Balance::Source;
         let backends = if by_source { places(&serving(service)) } else { serving(service) };
         let (offset, modulus) = (service.mark * SLOTS, u32::try_from(backends.len()).unwrap_or(SLOTS).min(SLOTS));
@@ -235,18 +211,14 @@ fn enter(balancing: &Balancing, part: Part, notation: Notation, maps: &mut Vec<M
     }
     maps.push(slots);
     let vmap = |map: &str| vec![E::VerdictMap { map: map.to_owned() }];
-    let mut choose = vec![rule([transports(), vec![ruleset::load_destination(family)], vmap(part.addresses)])];
-    if let Some(entry) = &balancing.entry {
-        let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
-        choose.push(rule([ruleset::incoming_link(entry, true), port, vmap(part.ports)]));
-    }
-    chains.push(Chain::plain(CHOOSE.to_owned(), choose));
+    chains.push(Chain::plain(CHOOSE.to_owned(), look_up(balancing, TO_CHAINS, family, vmap)));
     let slot = || vec![ruleset::load_connection_mark()];
     let lead = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
     // A packet may meet the rules from before a change and the map from after it: where its slot is gone, it takes the first.
     let first = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
-    let enter =
-        vec![vec![E::Verdict(Verdict::Jump(CHOOSE.to_owned()))], rule([slot(), lead()]), rule([slot(), first, lead()])];
+    let mut enter = Vec::from_iter(by_ipvs.map(|by_ipvs| rule([by_ipvs(), ruleset::accept()])));
+    enter.push(vec![E::Verdict(Verdict::Jump(CHOOSE.to_owned()))]);
+    enter.extend([rule([slot(), lead()]), rule([slot(), first, lead()])]);
     chains.push(Chain::base("enter", "nat", Hook::Prerouting, -100, enter));
     chains
 }
@@ -306,15 +278,15 @@ fn chain_name(service: &Virtual) -> String {
 /// The maps from virtual addresses and from published ports to some of the services.
 fn entries(
     balancing: &Balancing,
-    part: Part,
+    names: Entries,
     notation: Notation,
     data: Data,
     value: impl Fn(&Virtual) -> Value,
     included: impl Fn(&Virtual) -> bool,
 ) -> Vec<Map> {
-    let mut addresses = Map::new(part.addresses, &[notation.key()], data);
-    let mut ports = Map::new(part.ports, &[Key::Protocol, Key::Port], data);
-    for service in balancing.services.iter().filter(|service| (part.contains)(service) && included(service)) {
+    let mut addresses = Map::new(names.addresses, &[notation.key()], data);
+    let mut ports = Map::new(names.ports, &[Key::Protocol, Key::Port], data);
+    for service in balancing.services.iter().filter(|service| included(service)) {
         addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(notation.of(vip)), value(service))));
         for (protocol, port) in &service.ports {
             ports.elements.push((ruleset::port_key(*protocol, *port), value(service)));
@@ -328,12 +300,14 @@ fn transports() -> Rule {
     vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }]
 }
 
-fn by_address(map: &str) -> Rule {
-    vec![ruleset::load_destination(Family::Ipv4), E::InMap { map: map.to_owned() }]
-}
-
-fn by_port(map: &str) -> Rule {
-    vec![ruleset::load_protocol(0), ruleset::load_destination_port(1), E::InMap { map: map.to_owned() }]
+/// The rules that find a packet's service in these maps, and do `with` each what is to be done.
+fn look_up(balancing: &Balancing, names: Entries, family: Family, with: impl Fn(&str) -> Rule) -> Vec<Rule> {
+    let mut rules = vec![rule([transports(), vec![ruleset::load_destination(family)], with(names.addresses)])];
+    if let Some(entry) = &balancing.entry {
+        let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
+        rules.push(rule([ruleset::incoming_link(entry, true), port, with(names.ports)]));
+    }
+    rules
 }
 
 #[cfg(test)]

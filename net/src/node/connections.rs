@@ -10,16 +10,14 @@ use std::time::Duration;
 use skep_common::PortProtocol;
 
 use super::senders;
-use crate::balance::is_for_rules;
 use crate::diff::Op;
 use crate::files::NetPaths;
-use crate::ids::NetworkId;
 use crate::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
 use crate::linux::Linux;
 use crate::model::{Layer, Place};
 use crate::net::forget_untranslated;
 use crate::nft::conntrack::Connection;
-use crate::results::{Backend, Endpoint};
+use crate::results::Endpoint;
 use crate::state::{NodeRecord, State};
 use crate::{plan, ports};
 
@@ -235,8 +233,7 @@ fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], moving: &
 }
 
 /// Connections to backends that are gone are refused then instead of hanging, and who sends over UDP, where nobody says goodbye,
-/// goes on to another backend as soon as his own gets nothing new. IPVS does so by itself, but has no part in those
-/// of IPv6, and of services that are left to rules.
+/// goes on to another backend as soon as his own gets nothing new.
 fn forget_lost_backends(
     node: &NodeRecord,
     linux: &mut Linux,
@@ -247,15 +244,8 @@ fn forget_lost_backends(
     if lost.is_some_and(<[_]>::is_empty) {
         return;
     }
-    let ruled = node.intent.services.iter().filter(|service| {
-        is_for_rules(service.balance, service.idle_seconds, service.ports.iter().map(|port| port.protocol))
-    });
-    let ruled: BTreeSet<&NetworkId> = ruled.map(|service| &service.network).collect();
-    let is_ours_in_ipv4 = |network: &OverlayIntent| node.backend == Backend::Nftables || ruled.contains(&network.id);
-    let is_ours = |network: &OverlayIntent| is_ours_in_ipv4(network) || network.ipv6_subnet.is_some();
-    let balanced = |network: &&OverlayIntent| {
-        network.lb_address.is_some() && is_ours(network) && changed.contains(&plan::balancer_place(network))
-    };
+    let balanced =
+        |network: &&OverlayIntent| network.lb_address.is_some() && changed.contains(&plan::balancer_place(network));
     for network in node.intent.networks.iter().filter(balanced) {
         let here = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
             lost.iter().filter(|lost| may_have_stale(&node.intent, network, lost)).map(|lost| lost.address).collect()
@@ -270,10 +260,8 @@ fn forget_lost_backends(
             let present = node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_there());
             present.map(|endpoint| endpoint.service.is_none() || endpoint.serving)
         };
-        let has_ipv4 = is_ours_in_ipv4(network);
         linux.forget_of(&plan::balancer_place(network), only, |connection| {
-            let backend = network.ipv4_of(connection.answered_by);
-            let Some(backend) = backend.filter(|_| has_ipv4 || connection.answered_by.is_ipv6()) else { return false };
+            let Some(backend) = network.ipv4_of(connection.answered_by) else { return false };
             connection.is_led_on()
                 && network.subnet_of(backend).is_some()
                 && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
@@ -286,6 +274,7 @@ fn forget_lost_backends(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::ids::NetworkId;
 
     fn gone(last: u8) -> Stale {
         let endpoint = OverlayEndpoint {

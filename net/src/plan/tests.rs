@@ -355,6 +355,12 @@ fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
     assert!(space("1-app0000000").addresses.contains(&("br0".to_owned(), "10.7.0.1/24".parse().unwrap())));
 }
 
+/// Whether a balancer leaves any new connection to IPVS.
+fn is_for_ipvs(firewall: &Option<Firewall>) -> bool {
+    let ruleset = firewall.clone().unwrap().ruleset.unwrap();
+    ruleset.maps.iter().any(|map| map.name.starts_with("marked-") && !map.elements.is_empty())
+}
+
 #[test]
 fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
     for backend in [Backend::Ipvs, Backend::Nftables] {
@@ -371,10 +377,10 @@ fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
         };
         // As if the kernel had refused one.
         let untimed = balancer(&state);
-        assert_eq!((time_outs(&untimed.firewall), untimed.services.is_empty()), (0, backend == Backend::Nftables));
+        assert_eq!((time_outs(&untimed.firewall), is_for_ipvs(&untimed.firewall)), (0, backend == Backend::Ipvs));
         state.kernel.times_services = true;
         let timed = balancer(&state);
-        assert_eq!((time_outs(&timed.firewall), timed.services.is_empty()), (2, true));
+        assert_eq!((time_outs(&timed.firewall), is_for_ipvs(&timed.firewall)), (2, false));
         assert_eq!(choices(timed.firewall), [[10, 0, 1, 4], [10, 0, 1, 5]]);
     }
 }
@@ -388,7 +394,7 @@ fn a_client_gets_the_same_backend_from_nodes_of_both_kinds() {
             .services
             .change(|it| it.network == network_id("app"), |it| it.balance = Balance::Source);
         let balancer = planned(&state).places[&Place::Named("lb_app000000".to_owned())].clone();
-        assert!(balancer.services.is_empty());
+        assert!(!is_for_ipvs(&balancer.firewall));
         choices(balancer.firewall)
     });
     assert_eq!(chosen[0], chosen[1]);

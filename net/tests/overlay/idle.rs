@@ -1,4 +1,10 @@
-//! Services whose idle connections have a time-out of their own.
+//! Idle connections: they outlast changes of their service, or have a time-out of its own.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use skep_net::{Balance, PortProtocol, PublishedPort, ServiceIntent, in_namespace};
 
 use super::common::{ask, ask_in, ask_patiently, inside, on_a_host};
 use super::{APP, TASKS, app, apply, connect, half_each, intent, leave_quietly, running, serve, spread};
@@ -35,6 +41,42 @@ fn idle_connections_of_a_service_have_its_time_out() {
         }
         apply(&nodes, &TASKS);
         assert!(rules().iter().all(|rules| !rules.contains("timeout")));
+        leave_quietly(&nodes);
+    });
+}
+
+/// None of these changes replaces a task, and each has another part of the kernel choose backends where there is IPVS.
+#[test]
+fn connections_outlast_a_change_of_how_their_service_is_balanced() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let client = connect(&nodes[1], 3, &[(APP, app(10))]);
+        let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap();
+        let listener = in_namespace(&tasks[0].namespace, listen).unwrap();
+        let over_udp = |service: &mut ServiceIntent| {
+            let port = service.ports.first().map(|port| PublishedPort { protocol: PortProtocol::Udp, ..port.clone() });
+            service.ports.extend(port);
+        };
+        let changes: [fn(&mut ServiceIntent); 5] =
+            [|_| (), over_udp, |it| it.balance = Balance::Source, |it| it.idle_seconds = Some(600), |_| ()];
+        let mut open = Vec::new();
+        for (number, change) in changes.into_iter().enumerate() {
+            for node in &nodes {
+                let mut wanted = intent(&nodes, node, &TASKS[..1]);
+                wanted.services.change(|_| true, change);
+                assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+            }
+            let inner = in_namespace(&client.namespace, || TcpStream::connect((app(2), 80)).unwrap()).unwrap();
+            open.push((inner, listener.accept().unwrap().0));
+            for node in &nodes {
+                open.push((TcpStream::connect((node.address, 8080)).unwrap(), listener.accept().unwrap().0));
+            }
+            for (mut from, mut to) in open.iter().flat_map(|(client, server)| [(client, server), (server, client)]) {
+                to.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+                let passed = from.write_all(b"?").and_then(|()| to.read_exact(&mut [0]));
+                assert!(passed.is_ok(), "after change {number}, {from:?}: {passed:?}");
+            }
+        }
         leave_quietly(&nodes);
     });
 }

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-use skep_net::{Backend, Net, PortProtocol, PublishedPort, in_namespace};
+use skep_net::{PortProtocol, PublishedPort, in_namespace};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::common::on_a_host;
@@ -92,12 +92,10 @@ fn a_sender_over_udp_whose_task_stops_or_is_gone_reaches_another() {
         // Nobody has said goodbye, and whoever sends goes on from the same port.
         apply(&nodes, &[TASKS[1 - first]]);
         assert_eq!((0..20).find_map(|_| heard_by()), Some(1 - first));
-        if nodes[1].run(Net::load_balancer) == Backend::Nftables {
-            let mut stopping = TASKS;
-            stopping[1 - first].serving = false;
-            apply(&nodes, &stopping);
-            assert_eq!((0..20).find_map(|_| heard_by()), Some(first), "before his own task is stopped");
-        }
+        let mut stopping = TASKS;
+        stopping[1 - first].serving = false;
+        apply(&nodes, &stopping);
+        assert_eq!((0..20).find_map(|_| heard_by()), Some(first), "before his own task is stopped");
         leave_quietly(&nodes);
     });
 }
