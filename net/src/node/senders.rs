@@ -14,12 +14,13 @@ use crate::plan;
 use crate::results::Endpoint;
 use crate::state::{NodeRecord, State};
 
-/// A port, and the one address of the machine at which it is.
-type Port = (u16, Option<IpAddr>);
+/// A port, the one address of the machine at which it is, and whether its senders appear as the balancer.
+type Port = (u16, Option<IpAddr>, bool);
 
 /// The ports that a service publishes over UDP.
 fn ports(service: &ServiceIntent) -> impl Iterator<Item = Port> {
-    service.ports.iter().filter(|port| port.protocol == PortProtocol::Udp).map(|port| (port.published, port.host_ip))
+    let over_udp = service.ports.iter().filter(|port| port.protocol == PortProtocol::Udp);
+    over_udp.map(|port| (port.published, port.host_ip, port.masquerade))
 }
 
 /// Whether an intent has a task for a service's senders.
@@ -55,11 +56,20 @@ pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>,
     for network in node.intent.networks.iter().filter(|network| network.lb_address.is_some()) {
         let place = plan::balancer_place(network);
         if places.contains(&place) {
+            let masked = plan::masked_sources(state, network);
             linux.forget(&place, |connection| {
                 let is_by_port = mesh.contains(&Some(connection.destination));
+                let is_masked = masked.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(&connection.source)));
+                let has_way = |service: &ServiceIntent| match is_by_port {
+                    true => ports(service).any(|(port, _, masks)| {
+                        let appears_so = (masks || is_masked) == (connection.source != connection.answered_to);
+                        port == connection.destination_port && appears_so
+                    }),
+                    false => service.vip == network.ipv4_of(connection.destination),
+                };
                 connection.is_udp()
                     && match connection.is_led_on() {
-                        true => !is_meant(&node.intent, network, connection, is_by_port),
+                        true => !service_of(&node.intent, network, connection).is_some_and(has_way),
                         false => !connection.is_answered,
                     }
             });
@@ -69,11 +79,18 @@ pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>,
         let published: BTreeSet<Port> = node.intent.services.iter().flat_map(|service| ports(service)).collect();
         linux.forget(&Place::Host, |connection| {
             let any: IpAddr = if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
-            let is_at = |address| published.contains(&(connection.destination_port, address));
+            let is_open = |masked| {
+                let is_at = |address| published.contains(&(connection.destination_port, address, masked));
+                [None, Some(any), Some(connection.destination)].into_iter().any(is_at)
+            };
             connection.is_udp()
                 && connection.is_led_on()
-                && ![None, Some(any), Some(connection.destination)].into_iter().any(is_at)
-                && (mesh.contains(&Some(connection.answered_by)) || is_near(state, connection))
+                && !is_open(false)
+                && if mesh.contains(&Some(connection.answered_by)) {
+                    !is_open(true)
+                } else {
+                    is_near(state, connection)
+                }
         });
     }
 }
@@ -89,12 +106,12 @@ fn is_near(state: &State, connection: &Connection) -> bool {
     })
 }
 
-/// Whether the backend of a connection is of a service that has the port, or else the address, by which it came.
-fn is_meant(intent: &NodeIntent, network: &OverlayIntent, connection: &Connection, is_by_port: bool) -> bool {
-    let backend = network.ipv4_of(connection.answered_by).and_then(|it| intent.endpoint(&network.id, it));
-    let service = backend.and_then(|backend| intent.service(&network.id, backend.service.as_ref()?));
-    service.is_some_and(|service| match is_by_port {
-        true => ports(service).any(|(port, _)| port == connection.destination_port),
-        false => service.vip == network.ipv4_of(connection.destination),
-    })
+/// Whose backend a connection leads to.
+fn service_of<'a>(
+    intent: &'a NodeIntent,
+    network: &OverlayIntent,
+    connection: &Connection,
+) -> Option<&'a ServiceIntent> {
+    let backend = intent.endpoint(&network.id, network.ipv4_of(connection.answered_by)?)?;
+    intent.service(&network.id, backend.service.as_ref()?).map(AsRef::as_ref)
 }

@@ -16,7 +16,7 @@ mod strangers;
 
 pub(crate) use firewall::{displaced, host_firewall, host_firewall_ipv6};
 pub(crate) use guard::guard;
-pub(crate) use node::{balancer_place, node, overlays};
+pub(crate) use node::{balancer_place, masked_sources, node, overlays};
 pub(crate) use residents::Residents;
 pub(crate) use sandbox::{
     TRANSPORTS, bridge_name, bridges_in_use, is_announced, leg_mtu, look_into, sandbox, sandbox_firewall,

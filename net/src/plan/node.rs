@@ -248,15 +248,20 @@ fn balancing(
         subnets: network.subnets().map(|(subnet, _)| subnet).collect(),
         own: network.lb_address.unwrap_or(network.gateway),
         entry: network.ingress.then(|| MESH_ENTRY.to_owned()),
-        // Clients on the mesh's own network are answered there, and those on the bridge have the same addresses on every node.
-        masked: network.keeps_source.then(|| {
-            let bridge = state.gateway_bridge();
-            let ipv4 = std::iter::once(network.subnet).chain(bridge.and_then(|bridge| bridge.subnet));
-            let of_bridge = bridge.and_then(|bridge| bridge.ipv6.as_ref()?.subnet);
-            let ipv6 = state.ipv6_subnet(network).into_iter().chain(of_bridge);
-            ipv4.map(IpNet::from).chain(ipv6.map(IpNet::from)).collect()
-        }),
+        masked: masked_sources(state, network),
         services,
         forgets_on_reuse: state.kernel.forgets_on_reuse,
     }
+}
+
+/// The networks of clients that appear as the balancer at every port; `None`: all do. Those on the mesh's own network are answered
+/// there, and those on the gateway bridge have the same addresses on every node.
+pub(crate) fn masked_sources(state: &State, network: &OverlayIntent) -> Option<Vec<IpNet>> {
+    network.keeps_source.then(|| {
+        let bridge = state.gateway_bridge();
+        let ipv4 = std::iter::once(network.subnet).chain(bridge.and_then(|bridge| bridge.subnet));
+        let of_bridge = bridge.and_then(|bridge| bridge.ipv6.as_ref()?.subnet);
+        let ipv6 = state.ipv6_subnet(network).into_iter().chain(of_bridge);
+        ipv4.map(IpNet::from).chain(ipv6.map(IpNet::from)).collect()
+    })
 }

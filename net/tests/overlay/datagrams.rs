@@ -249,3 +249,26 @@ fn a_task_that_takes_a_port_after_its_node_gets_no_more_than_its_share() {
         leave_quietly(&nodes);
     });
 }
+
+#[test]
+fn senders_appear_as_their_port_has_it_now() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let server = socket_in(&tasks[0].namespace, 99);
+        let senders = nodes.each_ref().map(|node| sender(node.address, 9999));
+        open(&nodes, &tasks, &[udp(9999, 99)]);
+        for masquerade in [false, true, false] {
+            apply_with(&nodes, &TASKS[..1], &[PublishedPort { masquerade, ..udp(9999, 99) }], |_| ());
+            for (sender, balancer) in senders.iter().zip([ingress(2), ingress(3)]) {
+                let wanted = if masquerade { balancer } else { Ipv4Addr::new(192, 0, 2, 1) };
+                let seen = || sender.send(b"who?").and_then(|_| server.recv_from(&mut [0; 8]));
+                let is_seen = (0..100).any(|_| {
+                    std::thread::sleep(std::time::Duration::from_millis(50));
+                    seen().is_ok_and(|(_, from)| from.ip().to_canonical() == wanted)
+                });
+                assert!(is_seen && soon_echoes(sender, &server), "as {wanted} by way of {balancer}");
+            }
+        }
+        leave_quietly(&nodes);
+    });
+}
