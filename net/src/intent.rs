@@ -253,6 +253,16 @@ impl OverlayEndpoint {
     pub(crate) fn is_there(&self) -> bool {
         self.service.is_none() || self.serving || self.draining
     }
+
+    /// Checks that it fits on its network.
+    pub(crate) fn validate(&self, network: Option<&OverlayIntent>) -> Result<()> {
+        let refuse = |reason| invalid(&format!("endpoint {}", self.address), reason);
+        match network.map(|network| network.subnet_of(self.address)) {
+            None => refuse("its network is not listed"),
+            Some(None) => refuse("it is outside of its network's subnet"),
+            Some(Some(_)) => Ok(()),
+        }
+    }
 }
 
 /// A port published on every node through the routing mesh.
@@ -270,6 +280,15 @@ pub struct PublishedPort {
     /// Whether its clients appear to come from the node that they were let in by.
     #[serde(default)]
     pub masquerade: bool,
+}
+
+/// What no two ports of the mesh have in common.
+pub(crate) type PortNumber = (PortProtocol, u16);
+
+impl PublishedPort {
+    pub(crate) fn number(&self) -> PortNumber {
+        (self.protocol, self.published)
+    }
 }
 
 /// Which backend a new connection to a service gets.
@@ -446,15 +465,6 @@ impl NodeIntent {
         self.services.get(&(network.clone(), id.clone()))
     }
 
-    /// The same with one network more, as it is in another intent, with all that is on it.
-    pub(crate) fn with_network(&self, source: &Self, id: &NetworkId) -> Self {
-        let mut more = self.clone();
-        more.networks.extend(source.networks.iter().filter(|network| network.id == *id).cloned());
-        more.endpoints.extend(source.endpoints.on(id).cloned());
-        more.services.extend(source.services.iter().filter(|service| service.network == *id).cloned());
-        more
-    }
-
     /// Who may have connections and is not there any more in `after`, or gets nothing new.
     pub(crate) fn lost_endpoints<'a>(&'a self, after: &'a Self) -> impl Iterator<Item = &'a OverlayEndpoint> {
         after.endpoints.since(&self.endpoints).filter_map(|(then, now)| {
@@ -493,47 +503,52 @@ impl NodeIntent {
             return invalid("node", &format!("its networks have more than {SERVICES_MAX} services"));
         }
         let known = self.on_same_networks(known);
-        self.validate_endpoints(&known, &networks)?;
+        for endpoint in self.endpoints.new_since(&known.endpoints) {
+            endpoint.validate(networks.get(&endpoint.network).copied())?;
+        }
         self.validate_services(&known, &networks)
     }
 
-    fn validate_endpoints(&self, known: &Self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
-        for endpoint in self.endpoints.new_since(&known.endpoints) {
-            let refuse = |reason| invalid(&format!("endpoint {}", endpoint.address), reason);
-            let Some(network) = networks.get(&endpoint.network) else { return refuse("its network is not listed") };
-            if network.subnet_of(endpoint.address).is_none() {
-                return refuse("it is outside of its network's subnet");
-            }
-        }
-        Ok(())
-    }
-
     fn validate_services(&self, known: &Self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
-        let refuse = |service: &ServiceIntent, reason: &str| invalid(&format!("service {}", service.name), reason);
         let mut new_ports = BTreeMap::new();
         for service in self.services.new_since(&known.services) {
-            let Some(network) = networks.get(&service.network) else {
-                return refuse(service, "its network is not listed");
-            };
-            if !service.ports.is_empty() && !network.ingress {
-                return refuse(service, "ports are published on a network that is not the ingress network");
-            }
-            if service.vip.is_some_and(|vip| network.subnet_of(vip).is_none()) {
-                return refuse(service, "its virtual address is outside of its network's subnet");
-            }
-            new_ports.extend(service.ports.iter().map(|port| ((port.protocol, port.published), false)));
+            service.validate(networks.get(&service.network).copied(), |_| false)?;
+            new_ports.extend(service.ports.iter().map(|port| (port.number(), false)));
         }
         if new_ports.is_empty() {
             return Ok(());
         }
-        for service in &self.services {
-            for port in &service.ports {
-                if new_ports.get_mut(&(port.protocol, port.published)).is_some_and(|seen| replace(seen, true)) {
-                    return refuse(service, &format!("port {}/{} is published twice", port.published, port.protocol));
-                }
-            }
+        let mut is_taken = |number| new_ports.get_mut(&number).is_some_and(|seen| replace(seen, true));
+        self.services.iter().try_for_each(|service| service.validate_ports(&mut is_taken))
+    }
+}
+
+impl ServiceIntent {
+    /// Checks that it fits on its network, beside those by whom a port `is_taken`.
+    pub(crate) fn validate(
+        &self,
+        network: Option<&OverlayIntent>,
+        is_taken: impl FnMut(PortNumber) -> bool,
+    ) -> Result<()> {
+        let Some(network) = network else { return self.refuse("its network is not listed") };
+        if !self.ports.is_empty() && !network.ingress {
+            return self.refuse("ports are published on a network that is not the ingress network");
         }
-        Ok(())
+        if self.vip.is_some_and(|vip| network.subnet_of(vip).is_none()) {
+            return self.refuse("its virtual address is outside of its network's subnet");
+        }
+        self.validate_ports(is_taken)
+    }
+
+    fn validate_ports(&self, mut is_taken: impl FnMut(PortNumber) -> bool) -> Result<()> {
+        match self.ports.iter().find(|port| is_taken(port.number())) {
+            Some(port) => self.refuse(&format!("port {}/{} is published twice", port.published, port.protocol)),
+            None => Ok(()),
+        }
+    }
+
+    fn refuse(&self, reason: &str) -> Result<()> {
+        invalid(&format!("service {}", self.name), reason)
     }
 }
 

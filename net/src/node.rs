@@ -113,7 +113,7 @@ impl Net {
     /// what others have changed; another intent costs what differs. Much that is new is made in parts, and between them whoever
     /// starts a container has his turn.
     ///
-    /// A network that cannot be made does not stop the others: it is told in the report, and keeps what it had.
+    /// A network or a service that cannot be made does not stop the others: it is told in the report, and keeps what it had.
     ///
     /// # Errors
     /// What concerns all networks: the state or the kernel cannot be read. Applying again continues where this ended.
@@ -185,12 +185,13 @@ impl Net {
         let known = before.map(|record| &record.intent);
         let (sealable, unsealable) = without_unsealable(&wanted, known, &mut linux);
         let possible = sealable.as_ref().unwrap_or(&wanted);
-        let (sound, mut failures) = match possible.validate_since(known) {
-            Ok(()) => (sealable, Vec::new()),
+        let (sound, mut failures, left_out) = match possible.validate_since(known) {
+            Ok(()) => (sealable, Vec::new(), Vec::new()),
             Err(_) => {
-                let (sound, failures) = parts::without_contradictions(possible, known);
+                let (mut sound, failures) = parts::without_contradictions(possible, known);
+                let left_out = parts::leave_out_misfits(&mut sound, known);
                 sound.validate()?;
-                (Some(sound), failures)
+                (Some(sound), failures, left_out)
             }
         };
         failures.extend(unsealable);
@@ -200,7 +201,7 @@ impl Net {
         };
         let record = Arc::new(self.node_record(&state, before, intent, &mut linux)?);
         let state = State { node: Some(Arc::clone(&record)), ..state };
-        let report = NodeReport { displaced: plan::displaced(&state), failures, ..NodeReport::default() };
+        let report = NodeReport { displaced: plan::displaced(&state), failures, left_out, ..NodeReport::default() };
         Ok((Turn { state, record, linux, report, stale: None }, asked))
     }
 

@@ -5,9 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_common::keyed::Keyed;
+
 use crate::diff::Op;
+use crate::error::Error;
 use crate::ids::NetworkId;
-use crate::intent::NodeIntent;
+use crate::intent::{NodeIntent, PublishedPort, ServiceIntent};
 use crate::model::{LinkKind, Place, Plan};
 use crate::names;
 use crate::plan;
@@ -79,7 +82,7 @@ impl Parts {
 }
 
 /// What was asked for, without the networks that contradict themselves or those before them; of these, what was asked
-/// for before, if that can stay. Networks that were there before come first.
+/// for before, if that can stay. Networks that were there before come first. Who is on them is as it is wanted.
 pub(crate) fn without_contradictions(
     wanted: &NodeIntent,
     before: Option<&NodeIntent>,
@@ -91,7 +94,11 @@ pub(crate) fn without_contradictions(
     let mut sound = NodeIntent { networks: Vec::new(), ..wanted.frame() };
     let mut failures = Vec::new();
     for id in ids {
-        let mut candidates = std::iter::once(wanted).chain(before).map(|source| sound.with_network(source, &id));
+        let mut candidates = std::iter::once(wanted).chain(before).map(|source| {
+            let mut more = sound.clone();
+            more.networks.extend(source.networks.iter().filter(|network| network.id == id).cloned());
+            more
+        });
         let Some(first) = candidates.next() else { continue };
         match first.validate() {
             Ok(()) => sound = first,
@@ -103,7 +110,41 @@ pub(crate) fn without_contradictions(
             }
         }
     }
-    (sound, failures)
+    (NodeIntent { networks: sound.networks, ..wanted.clone() }.without_strays(None), failures)
+}
+
+/// Takes out the endpoints and services that do not fit on their networks, and says why. Such a service stays as it was before, if it
+/// can; of two that want one port, who has it keeps it.
+pub(crate) fn leave_out_misfits(intent: &mut NodeIntent, before: Option<&NodeIntent>) -> Vec<(NetworkId, Error)> {
+    let networks: BTreeMap<_, _> = intent.networks.iter().map(|network| (&network.id, network)).collect();
+    let mut misfits = Vec::new();
+    intent.endpoints.retain(|endpoint| {
+        let fit = endpoint.validate(networks.get(&endpoint.network).copied());
+        fit.map_err(|error| misfits.push((endpoint.network.clone(), error))).is_ok()
+    });
+    let wanted = intent.services.clone();
+    let earlier = |service: &ServiceIntent| before?.service(&service.network, &service.id);
+    let numbers =
+        |service: &ServiceIntent| -> BTreeSet<_> { service.ports.iter().map(PublishedPort::number).collect() };
+    let mut holders = BTreeMap::new();
+    for (now, then) in wanted.iter().filter_map(|service| Some((service, earlier(service)?))) {
+        holders.extend(numbers(now).intersection(&numbers(then)).map(|number| (*number, now.key())));
+    }
+    let mut admit = |service: &ServiceIntent| {
+        let mut own = BTreeSet::new();
+        let is_taken = |number| !own.insert(number) || holders.get(&number).is_some_and(|it| *it != service.key());
+        let fit = service.validate(networks.get(&service.network).copied(), is_taken);
+        fit.map(|()| holders.extend(own.into_iter().map(|number| (number, service.key()))))
+    };
+    let refused: Vec<_> = wanted.iter().filter_map(|service| Some((service, admit(service).err()?))).collect();
+    for (service, error) in refused {
+        match earlier(service).filter(|earlier| admit(earlier).is_ok()) {
+            Some(earlier) => intent.services.insert(earlier.clone()),
+            None => intent.services.remove(&service.key()),
+        };
+        misfits.push((service.network.clone(), error));
+    }
+    misfits
 }
 
 #[cfg(test)]
@@ -112,8 +153,9 @@ mod tests {
     use super::*;
     use crate::apply::{Kernel, up_in_parts};
     use crate::diff::diff;
-    use crate::error::{Error, Result};
-    use crate::intent::OverlayIntent;
+    use crate::error::Result;
+    use crate::ids::ServiceId;
+    use crate::intent::{Balance, OverlayIntent};
     use crate::model::Link;
 
     fn overlay(id: &str, vni: u32) -> OverlayIntent {
@@ -171,6 +213,31 @@ mod tests {
         let (sound, failures) = without_contradictions(&wanted, Some(&before));
         assert_eq!(names(&sound), [("old", 5)]);
         assert_eq!(failed(&failures), ["new"]);
+    }
+
+    /// A mesh whose services, called by their places, publish these ports.
+    fn publishing(services: &[&[u16]]) -> NodeIntent {
+        let mut intent = node(vec![OverlayIntent { ingress: true, ..overlay("mesh", 5) }]);
+        let protocol = skep_common::PortProtocol::Tcp;
+        let port = |&published| PublishedPort { host_ip: None, published, target: 80, protocol, masquerade: false };
+        intent.services.extend(services.iter().enumerate().map(|(place, ports)| ServiceIntent {
+            id: ServiceId::new(place.to_string()).unwrap(),
+            name: place.to_string(),
+            aliases: Vec::new(),
+            network: NetworkId::new("mesh").unwrap(),
+            vip: None,
+            balance: Balance::default(),
+            idle_seconds: None,
+            ports: ports.iter().map(port).collect(),
+        }));
+        intent
+    }
+
+    #[test]
+    fn who_has_a_port_keeps_it_and_who_wants_it_stays_as_he_was() {
+        let mut wanted = publishing(&[&[2], &[2, 4], &[5], &[3], &[6, 6]]);
+        let misfits = leave_out_misfits(&mut wanted, Some(&publishing(&[&[1], &[2], &[3]])));
+        assert_eq!((wanted, misfits.len()), (publishing(&[&[1], &[2, 4], &[5], &[3]]), 2));
     }
 
     /// A kernel in which a link with this name cannot be made.

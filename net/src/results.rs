@@ -163,6 +163,8 @@ pub struct NodeReport {
     pub displaced: Vec<DisplacedPort>,
     /// What could not be made. All else was; applying again tries these again.
     pub failures: Vec<NodeFailure>,
+    /// Why services and endpoints are not on their overlays as they are wanted. All others there are.
+    pub left_out: Vec<(NetworkId, Error)>,
 }
 
 /// A part of the node's data plane that could not be made.

@@ -14,7 +14,7 @@ use skep_net::{
     Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent, in_namespace,
 };
 
-use super::common::{id, inside, on_a_host};
+use super::common::{ask_patiently, id, inside, on_a_host};
 use super::{
     APP, INGRESS, Node, TASKS, Task, app, apply, connect, connect_task, intent, leave_quietly, network, running, wire,
 };
@@ -436,6 +436,25 @@ fn an_address_is_lent_to_whom_the_node_was_told_of() {
         assert!(!is_lent(&nodes[1], 10, "next"), "it is still that of who had it before");
         assert!(!is_lent(&nodes[0], 10, "cli"), "on another node");
         assert!(!is_lent(&nodes[1], 5, "web.2"), "a task's");
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_service_that_cannot_be_holds_up_no_other_on_its_network() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = super::running();
+        let _servers = super::serve(&tasks);
+        for (serving, name) in [(&TASKS[..1], "web1 "), (&TASKS[1..], "web2 ")] {
+            let mut wanted = intent(&nodes, &nodes[0], serving);
+            let web = ServiceIntent::clone(wanted.services.iter().find(|it| !it.ports.is_empty()).unwrap());
+            let id = ServiceId::new("rival").unwrap();
+            wanted.services.insert(ServiceIntent { name: id.to_string(), id, vip: Some(super::ingress(6)), ..web });
+            let report = nodes[0].run(|net| net.apply_node(&wanted)).unwrap();
+            assert!(report.failures.is_empty(), "{report:?}");
+            assert!(format!("{report:?}").contains("service rival"), "{report:?}");
+            assert!((0..4).all(|_| ask_patiently(None, nodes[0].address, 8080).starts_with(name)));
+        }
         leave_quietly(&nodes);
     });
 }

@@ -126,6 +126,8 @@ struct Networks {
     refused: HashMap<NetworkId, String>,
     /// Those that could not be made when that was tried last, and why.
     failed: HashMap<NetworkId, String>,
+    /// Those that are here without one of their services or endpoints, and why.
+    incomplete: HashMap<NetworkId, String>,
     /// Those that could not be here when they were assigned last, and why. Their tasks end by that, and with them the
     /// assignment, before the managers are told.
     lacked: Vec<(NetworkId, String)>,
@@ -157,7 +159,7 @@ impl Networks {
 
     /// The networks that are assigned and not as they should be: what is left out of the plan, no look at the kernel misses.
     fn findings(&self) -> Vec<Finding> {
-        let lacking: BTreeSet<_> = self.refused.iter().chain(&self.failed).collect();
+        let lacking: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
         let finding = |(id, reason)| Finding {
             problem: format!("network {id} is not carried as the swarm has it: {reason}"),
             remedy: format!(
@@ -176,7 +178,7 @@ impl Networks {
             self.failed.extend(missing.map(|network| (network.id.clone(), reason.clone())));
         }
         self.error = error;
-        let lacking: Vec<_> = self.refused.iter().chain(&self.failed).collect();
+        let lacking: Vec<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
         let is_decided =
             |id: &NetworkId| wanted.iter().any(|network| network.id == *id) || lacking.iter().any(|(of, _)| *of == id);
         self.lacked.retain(|(id, _)| !is_decided(id));

@@ -72,8 +72,10 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
             |of: &AssignedNetwork| Assigned { name: of.name.clone(), ingress: of.ingress, own: !of.driver.is_empty() };
         let here = here.map(|of| (of.id.clone(), assigned(of))).collect();
         let before = std::mem::take(&mut *known);
+        let incomplete = incomplete(&report.left_out, &before.incomplete);
         let displaced = report.displaced.iter().map(|taken| (taken.protocol, taken.port)).collect();
-        *known = Networks { here, refused, failed: failed.clone(), error: None, clashing, displaced, ..before };
+        *known =
+            Networks { here, refused, failed: failed.clone(), incomplete, error: None, clashing, displaced, ..before };
         failed.into_iter().collect()
     };
     // Told when something changed, not every time that somebody else's task does.
@@ -94,6 +96,18 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
     // All of them: by the words it is known whether only the same as before is in the way.
     let trouble = (!troubles.is_empty()).then(|| troubles.join("; "));
     Ok(Configured { missing, trouble, changes: report.operations })
+}
+
+/// One reason for each network from which something is left out. The log has those that are not `known`.
+fn incomplete(
+    left_out: &[(NetworkId, Error)],
+    known: &HashMap<model::NetworkId, String>,
+) -> HashMap<model::NetworkId, String> {
+    let reasons: HashMap<_, _> = left_out.iter().map(|(id, error)| (id.as_str().into(), chain_of(error))).collect();
+    for (id, reason) in reasons.iter().filter(|(id, reason)| known.get::<model::NetworkId>(id) != Some(reason)) {
+        tracing::error!(network.id = %id, error = reason, "left out of a network");
+    }
+    reasons
 }
 
 /// What is in the way of the swarm's networks on this machine.
