@@ -3,14 +3,16 @@
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Allows this process as many descriptors as it can have. A node's networks take a few each, and so does every client of a
-/// published port, while a shell allows a thousand. Less than the limit is no reason to stop.
-pub fn have_descriptors() {
-    if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
-        && soft < hard
-        && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
+/// published port, while a shell allows a thousand. Returns how many that are: less than the limit is no reason to stop.
+pub fn have_descriptors() -> usize {
+    let (soft, mut most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
+    if soft < most
+        && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, most, most)
     {
         tracing::warn!(%error, soft, "the limit of open files stays low");
+        most = soft;
     }
+    usize::try_from(most).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

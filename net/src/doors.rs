@@ -68,6 +68,9 @@ impl Drop for Doors {
 
 /// A socket on all IPv6 addresses of the machine; `None` for a protocol that is not passed on.
 pub(crate) fn listen(port: u16, protocol: PortProtocol) -> io::Result<Option<Socket>> {
+    if protocol == PortProtocol::Sctp {
+        return Ok(None);
+    }
     let is_stream = protocol == PortProtocol::Tcp;
     let bound = held::bind((IpAddr::V6(Ipv6Addr::UNSPECIFIED), port, protocol), is_stream)?;
     let Some(socket) = bound else { return Ok(None) };

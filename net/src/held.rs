@@ -5,20 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use skep_common::PortProtocol;
+use skep_common::{PortProtocol, sockets};
 use socket2::{Domain, Socket, Type};
+
+use crate::descriptors::have_descriptors;
 
 /// A port of this machine; 0.0.0.0 and :: are at all of its addresses of that family.
 pub type HostPort = (IpAddr, u16, PortProtocol);
 
-/// Of one holder, so that ranges do not use up its descriptors.
-const HELD_MAX: usize = 256;
+/// For so many, every process has descriptors.
+const FEW: usize = 256;
 
 /// Ports that no other program can take while this is there.
 #[derive(Debug, Default)]
 pub struct HeldPorts {
     held: BTreeMap<HostPort, Socket>,
-    /// Those beyond [`HELD_MAX`] that were free when they were published. They are looked at once: there may be thousands.
+    /// Those for which no descriptor is left, and that were free when they were published. They are looked at once: there may be thousands.
     seen: BTreeSet<HostPort>,
 }
 
@@ -43,10 +45,16 @@ impl HeldPorts {
     }
 
     /// Takes those that it has not yet, as far as they are free. Returns those that another program has.
+    /// Half of the descriptors that the process can have are left for all else.
     pub fn take(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
+        let is_few = self.held.len() + wanted.len() <= FEW;
+        self.take_up_to(if is_few { FEW } else { have_descriptors() / 2 }, wanted)
+    }
+
+    fn take_up_to(&mut self, most: usize, wanted: &[HostPort]) -> Vec<HostPort> {
         let mut taken = Vec::new();
         for port in wanted {
-            let is_full = self.held.len() >= HELD_MAX;
+            let is_full = self.held.len() >= most;
             if self.held.contains_key(port) || is_full && self.seen.contains(port) {
                 continue;
             }
@@ -68,11 +76,13 @@ pub(crate) fn bind((address, port, protocol): HostPort, past_connections: bool) 
     let kind = match protocol {
         PortProtocol::Tcp => Type::STREAM,
         PortProtocol::Udp => Type::DGRAM,
-        // The kernel may have no SCTP at all, and translates its packets all the same.
+        PortProtocol::Sctp if sockets::has_sctp() => Type::STREAM,
+        // The kernel translates its packets all the same. A socket would load its module, which ends the associations of programs
+        // that speak it by themselves.
         PortProtocol::Sctp => return Ok(None),
     };
     let address = SocketAddr::new(address, port);
-    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    let socket = Socket::new(Domain::for_address(address), kind, Some(i32::from(protocol.number()).into()))?;
     socket.set_reuse_address(past_connections)?;
     if address.is_ipv6() {
         // Otherwise :: would be at the IPv4 addresses, too.
@@ -123,11 +133,10 @@ pub(crate) mod tests {
         let mut ports: Vec<HostPort> = (0..=255).map(|last| at(1, last)).collect();
         ports.extend([at(0, 1), at(2, 1)]);
         let mut held = HeldPorts::default();
-        assert_eq!((held.take(&ports), held.take(&ports)), (vec![at(0, 1)], vec![at(0, 1)]));
-        // Once there is room, the last is held, too.
+        assert_eq!([(); 2].map(|()| held.take_up_to(FEW, &ports)), [[at(0, 1)]; 2]);
         assert!(TcpListener::bind((at(2, 1).0, port)).is_ok());
-        held.retain(&ports[1..]);
-        held.take(&ports[1..]);
+        // With as many descriptors as there can be, the last is held, too.
+        held.take(&ports);
         assert!(TcpListener::bind((at(2, 1).0, port)).is_err());
     }
 }

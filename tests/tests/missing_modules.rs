@@ -3,10 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use nix::sys::time::TimeSpec;
 use nix::time::{ClockId, clock_gettime, clock_settime};
+use rustix::net::sockopt::{self, Timeout};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, ipproto};
+use skep_tests::namespace::Namespace;
 use skep_tests::{Lab, Node, program, swarm, wait_until};
 
 #[test]
@@ -29,12 +33,15 @@ fn a_ipvs_is_chosen_where_the_kernel_has_it() {
     };
     let is_left_to_rules_with = |words: &str| {
         wait_until(Duration::from_secs(60), "nftables to take over", || {
-            let (rules, servers) = (look(&["nft", "list", "ruleset"]), look(&["ipvsadm", "-S", "-n"]));
-            (rules.contains(words) && servers.is_empty()).then_some(()).ok_or(format!("{rules}\n{servers}"))
+            let rules = look(&["nft", "list", "ruleset"]);
+            let is_marked = look(&["nft", "list", "map", "ip", "skep", "marked-ports"]).contains("8080");
+            (rules.contains(words) && !is_marked).then_some(()).ok_or(rules)
         });
     };
     let update = |flag: &str, value: &str| node.skep(&["service", "update", "-d", flag, value, "web"]).ok();
     is_spread_by("wlc");
+    swarm::wait_mesh(&lab, 8080, "Welcome to nginx!");
+    assert!(look(&["ipvsadm", "-L", "-n", "-c"]).contains(":8080"), "it has had the connection");
     // It would choose another task for a client than nodes without it.
     update("--endpoint-balance", "source");
     is_left_to_rules_with("jhash ip saddr");
@@ -131,6 +138,49 @@ fn d_the_keys_of_an_encrypted_network_are_replaced_under_traffic() {
     assert!(said.contains(" 0% packet loss"), "{said}");
     one.skep(&["rm", "-f", "near"]).ok();
     two.skep(&["rm", "-f", "far"]).ok();
+}
+
+/// Not every kernel has SCTP.
+#[test]
+fn e_ports_of_sctp_are_held_and_associations_waited_for() {
+    program::tool(&["modprobe", "sctp"]).unwrap();
+    let socket =
+        || net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, Some(ipproto::SCTP));
+    let listen = move |port: u16| {
+        let socket = socket()?;
+        net::bind(&socket, &SocketAddr::from(([0; 4], port)))?;
+        net::listen(&socket, 8)?;
+        anyhow::Ok(socket)
+    };
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let _program = node.namespace.inside(move || listen(2905)).unwrap();
+    swarm::init(node);
+    let words = ["service", "create", "-d", "--name", "calls", "--stop-drain", "10m", "--stop-grace-period", "0s"];
+    node.skep(&[&words[..], &["-p", "3868:99/sctp", "busybox", "sleep", "100000"]].concat()).ok();
+    swarm::wait_running(node, "calls", 1);
+    let container = swarm::container_of(node, "calls");
+    let net = node.skep(&["inspect", "--format", "{{.NetworkSettings.SandboxKey}}", &container]).ok().into();
+    let _server = Namespace { net, ..node.namespace.clone() }.inside(move || listen(99)).unwrap();
+    let address = node.at(3868);
+    let call = move || {
+        let socket = socket()?;
+        // It does not give up for a port that is said to be unreachable.
+        sockopt::set_socket_timeout(&socket, Timeout::Send, Some(Duration::from_secs(5)))?;
+        net::connect(&socket, &address)?;
+        Ok(socket)
+    };
+    let call = || lab.switch.inside(call).map_err(|error| error.to_string());
+    let association = wait_until(Duration::from_secs(30), "an association", call);
+    node.skep(&["service", "scale", "-d", "calls=0"]).ok();
+    wait_until(Duration::from_secs(30), "a refusal", || call().err().ok_or("another association".to_owned()));
+    assert_eq!(swarm::containers(node), [container]);
+    drop(association);
+    wait_until(Duration::from_secs(30), "the task's end", || swarm::containers(node).pop().map_or(Ok(()), Err));
+    assert!(node.namespace.inside(move || listen(3868)).is_err());
+    node.skep(&["service", "update", "-d", "--publish-add", "2905:99/sctp", "calls"])
+        .fails_saying(1, &["2905", "node1"]);
+    node.skep(&["run", "--rm", "-p", "2905:99/sctp", "busybox", "true"]).fails_saying(125, &["2905", "in use"]);
 }
 
 /// Last, for the module does not come back.

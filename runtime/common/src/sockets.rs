@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
+use std::net::IpAddr;
+use std::path::Path;
 
 use crate::PortProtocol;
 
@@ -59,6 +61,27 @@ fn parse(text: &str) -> impl Iterator<Item = Socket> {
     text.lines().skip(1).filter_map(parse_line)
 }
 
+/// A table of /proc/net/sctp (net/sctp/proc.c): `eps` has who listens, and `assocs` who is connected. An association that was ended
+/// stays there until its server has taken it, but is in the state `SCTP_STATE_CLOSED`.
+fn parse_sctp(text: &str, state: u8) -> Vec<Socket> {
+    let column = |name| text.lines().next()?.split_ascii_whitespace().position(|title| title == name);
+    let socket = |line: &str| {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let addresses = fields.get(column("LADDRS")?..)?.iter().map(|address| address.trim_start_matches('*'));
+        let primary = fields.iter().rev().find_map(|field| field.strip_prefix('*'));
+        let is_loopback = |address: &str| address.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+        let on_loopback = primary.map_or_else(|| addresses.clone().all(is_loopback), is_loopback);
+        let state = if column("ST").is_some_and(|at| fields.get(at) == Some(&"0")) { CLOSED } else { state };
+        Some(Socket { port: fields.get(column("LPORT")?)?.parse().ok()?, on_loopback, state, unsent: 0 })
+    };
+    text.lines().skip(1).filter_map(socket).collect()
+}
+
+/// Whether the kernel speaks SCTP at present: it is a module of most.
+pub fn has_sctp() -> bool {
+    Path::new("/proc/thread-self/net/sctp").exists()
+}
+
 /// How many connections of both families others have ever made, from /proc/net/snmp (`tcpPassiveOpens` of RFC 4022).
 fn accepted(counters: &str) -> Option<u64> {
     let mut lines = counters.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_ascii_whitespace);
@@ -69,11 +92,13 @@ fn accepted(counters: &str) -> Option<u64> {
 /// Connections that others have made to servers where this process is; those over its loopback are its own.
 pub fn served_connections(pid: i32) -> usize {
     let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
+    let sctp = [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)].map(|(name, of)| parse_sctp(&read(name), of));
+    let associations = served(&sctp.concat());
     // For its list the kernel goes through one table for all namespaces, ten milliseconds where that is empty.
     if accepted(&read("snmp")) == Some(0) {
-        return 0;
+        return associations;
     }
-    served(&["tcp", "tcp6"].iter().flat_map(|name| parse(&read(name)).collect::<Vec<_>>()).collect::<Vec<_>>())
+    associations + served(&["tcp", "tcp6"].map(|name| parse(&read(name)).collect::<Vec<_>>()).concat())
 }
 
 fn served(all: &[Socket]) -> usize {
@@ -92,7 +117,9 @@ fn listeners(protocol: PortProtocol) -> Vec<Socket> {
     let (files, taking) = match protocol {
         PortProtocol::Tcp => (["tcp", "tcp6"], LISTENING),
         PortProtocol::Udp => (["udp", "udp6"], CLOSED),
-        PortProtocol::Sctp => return Vec::new(),
+        PortProtocol::Sctp => {
+            return parse_sctp(&fs::read_to_string("/proc/thread-self/net/sctp/eps").unwrap_or_default(), LISTENING);
+        }
     };
     let mut found = Vec::new();
     for file in files.iter().filter_map(|name| File::open(format!("/proc/thread-self/net/{name}")).ok()) {

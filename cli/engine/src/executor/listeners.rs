@@ -78,7 +78,8 @@ pub(super) fn told(machine: &Machine) -> Vec<ListenedPort> {
         known.of_singles.clone_from(&singles);
         &known.listened | &(&known.displaced & &own)
     };
-    for (protocol, last) in [(PortProtocol::Tcp, SERVERS_MAX), (PortProtocol::Udp, UDP_SERVERS_MAX)] {
+    for protocol in PortProtocol::ALL {
+        let last = if protocol == PortProtocol::Udp { UDP_SERVERS_MAX } else { SERVERS_MAX };
         let lasting = listened_ports(protocol).into_iter().take_while(|port| *port <= last);
         let foreign = lasting.filter(|port| !own.contains(&(protocol, *port)) && !machine.ports().has(*port, protocol));
         let room = TOLD_MAX.saturating_sub(told.len());
