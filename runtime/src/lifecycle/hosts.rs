@@ -59,10 +59,11 @@ pub(crate) fn with_own(text: &str, had: &[IpAddr], own: &[(IpAddr, String)]) -> 
     kept
 }
 
-/// The same /etc/hosts with another address for these names.
+/// The same /etc/hosts with another address for the names of a linked container: its alias and its host name, by which its line is
+/// known, and what it is called now.
 pub(crate) fn with_address(text: &str, names: &str, address: IpAddr) -> String {
     let renewed = |line: &str| match line.split_once('\t') {
-        Some((_, others)) if others == names => format!("{address}\t{names}\n"),
+        Some((_, others)) if others.split(' ').take(2).eq(names.split(' ').take(2)) => format!("{address}\t{names}\n"),
         _ => format!("{line}\n"),
     };
     text.lines().map(renewed).collect()

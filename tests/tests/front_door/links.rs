@@ -38,7 +38,9 @@ fn a_container_knows_another_by_a_link() {
     assert!(sh("web", "grep my-db /etc/hosts").ok().starts_with(&address("redis")));
     node.skep(&["stop", "-t", "0", "redis"]).ok();
     run(&["--name", "third"]).ok();
-    node.skep(&["start", "redis"]).ok();
+    node.skep(&["rename", "redis", "valkey"]).ok();
+    node.skep(&["start", "valkey"]).ok();
+    node.skep(&["rename", "valkey", "redis"]).ok();
     let moved = address("redis");
     assert_ne!(moved, first);
     assert!(sh("web", "grep my-db /etc/hosts").ok().starts_with(&moved), "{moved}");
