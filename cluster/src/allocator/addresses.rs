@@ -221,8 +221,8 @@ impl Space {
             own.for_each(|vip| space.mark(&vip.address, service.meta.created_at_ns, true));
         }
         for task in view.tasks_of_network(&network.id) {
-            // The dead hold no address, but tell which was given lately.
-            let alive = task.state() <= TaskState::Running;
+            // The dead tell which was given lately, and hold theirs only until the tasks are made that follow them.
+            let alive = task.state() <= TaskState::Running || task.is_wanted() && !task.has_completed();
             for own in task.networks.iter().filter(|own| own.network_id == network.id) {
                 space.mark(&own.address, task.meta.created_at_ns, alive);
                 space.unplaced += usize::from(is_unplaced(task));

@@ -1,5 +1,7 @@
 //! NEW tasks become PENDING with their addresses; single containers get theirs.
 
+use std::collections::BTreeSet;
+
 use super::addresses::Spaces;
 use super::endpoints::Endpoints;
 use crate::brain::Decision;
@@ -18,6 +20,9 @@ pub(super) fn allocate(
     let is_new = |t: &&Task| t.state() == TaskState::New && t.is_wanted();
     let mut tasks: Vec<&Task> = view.unassigned().filter(is_new).collect();
     tasks.sort_by(|a, b| (a.meta.created_at_ns, a.slot, &a.id).cmp(&(b.meta.created_at_ns, b.slot, &b.id)));
+    if tasks.iter().any(|task| !task.status.err.is_empty()) {
+        successors_first(view, &mut tasks);
+    }
     for task in tasks {
         let Some(endpoint) = endpoints.of(view, &task.service_id) else { continue };
         let outcome = endpoint.and_then(|endpoint| {
@@ -41,6 +46,14 @@ pub(super) fn allocate(
             decision.change(update(changed));
         }
     }
+}
+
+/// Where addresses are short, one that a task gives up goes to the next in its place, however long others have waited.
+fn successors_first(view: &View, tasks: &mut [&Task]) {
+    let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
+    let all = services.into_iter().flat_map(|service| view.tasks_of_service(service));
+    let had: BTreeSet<_> = all.filter(|it| !it.networks.is_empty()).map(|it| (&it.service_id, it.place())).collect();
+    tasks.sort_by_cached_key(|task| !had.contains(&(&task.service_id, task.place())));
 }
 
 fn networks(

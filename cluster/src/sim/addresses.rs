@@ -1,7 +1,9 @@
 //! Addresses run short, are freed and given again: never twice, and never so that what they are for cannot run.
 
 use super::*;
-use crate::model::{IpamConfig, Network, UpdateConfig};
+use crate::allocator::Allocator;
+use crate::brain::Brain;
+use crate::model::{IpamConfig, Network, TaskState, UpdateConfig};
 use crate::store::update;
 
 /// A network of six hosts, the first of which is its gateway.
@@ -96,4 +98,22 @@ fn no_port_is_published_on_a_mesh_that_is_being_removed() {
     world.commit(vec![update(going)]);
     let refused = world.add_service("s", published(replicated(1, "x"), 8081)).unwrap_err();
     assert!(refused.message().contains("there is no ingress network"), "{refused}");
+}
+
+#[test]
+fn who_waits_for_a_full_subnet_takes_no_address_from_a_task_that_is_replaced() {
+    let mut world = World::new(1, 0);
+    add_tiny(&mut world, "tiny", "10.9.0.0/29");
+    for (name, replicas) in [("db", 1), ("greedy", 5)] {
+        world.add_service(name, on_network(replicated(replicas, "x"), "tiny")).unwrap();
+        world.ticks(6);
+    }
+    world.update_service("db", |spec| spec.task.force_update += 1).unwrap();
+    world.ticks(20);
+    let failed = world.up("db")[0].advanced(TaskState::Failed, "failed", world.now_ns()).unwrap();
+    world.commit(vec![update(failed)]);
+    let early = Allocator::default().decide(&world.view, world.now_ns(), &mut String::new);
+    assert!(early.changes.is_empty(), "before the orchestrator has made the next task: {:?}", early.changes);
+    world.ticks(20);
+    assert_eq!([world.up("db").len(), world.up("greedy").len()], [1, 1]);
 }
