@@ -65,6 +65,8 @@ use crate::timing::Timing;
 use crate::usage::Looks;
 
 pub(crate) use request::REQUEST_METADATA;
+#[cfg(test)]
+pub(crate) use runs::runs;
 pub(crate) use services::counts;
 
 type Stream<T> = BoxStream<'static, Result<T, Error>>;

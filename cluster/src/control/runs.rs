@@ -7,7 +7,7 @@ use crate::model::{Service, Task, TaskState};
 use crate::store::View;
 
 /// The runs that are kept, newest first; none of a service without a schedule.
-pub(super) fn runs(view: &View, service: &Service) -> Vec<JobRun> {
+pub(crate) fn runs(view: &View, service: &Service) -> Vec<JobRun> {
     if service.spec.schedule.is_none() {
         return Vec::new();
     }
@@ -16,16 +16,18 @@ pub(super) fn runs(view: &View, service: &Service) -> Vec<JobRun> {
     for task in view.tasks_of_service(&service.id) {
         match task.job_iteration {
             Some(iteration) => iterations.entry(iteration).or_default().push(task),
-            None => runs.push(run(None, &[task])),
+            None => runs.push(run(view, None, &[task])),
         }
     }
-    runs.extend(iterations.iter().map(|(iteration, tasks)| run(Some(*iteration), tasks)));
+    runs.extend(iterations.iter().map(|(iteration, tasks)| run(view, Some(*iteration), tasks)));
     runs.sort_by_key(|run| std::cmp::Reverse((run.started_ns, run.iteration)));
     runs
 }
 
-fn run(iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
-    let state = state(tasks);
+fn run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
+    let state = state(view, tasks);
+    let lost =
+        (state == TaskState::Failed && tasks.iter().any(|task| is_lost(view, task))).then_some("its node was lost");
     let last = tasks.iter().filter(|task| task.state() == state).max_by_key(|task| task.applied_at_ns());
     let ended = tasks.iter().map(|task| task.applied_at_ns()).max().unwrap_or_default();
     let started = tasks.iter().map(|task| match task.job_iteration {
@@ -37,12 +39,12 @@ fn run(iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
         state: state.into(),
         started_ns: started.min().unwrap_or_default(),
         ended_ns: if state == TaskState::Running { 0 } else { ended },
-        err: last.map(|task| task.status.err.clone()).unwrap_or_default(),
+        err: last.map(|task| task.status.err.as_str()).or(lost).unwrap_or_default().to_owned(),
     }
 }
 
 /// The worst that became of a place counts; a second try that ended well makes up for the first.
-fn state(tasks: &[&Task]) -> TaskState {
+fn state(view: &View, tasks: &[&Task]) -> TaskState {
     let completed: BTreeSet<_> = tasks.iter().filter(|task| task.has_completed()).map(|task| task.place()).collect();
     let open: Vec<&&Task> = tasks.iter().filter(|task| !completed.contains(&task.place())).collect();
     let any = |state: TaskState| open.iter().any(|task| task.state() == state);
@@ -51,6 +53,13 @@ fn state(tasks: &[&Task]) -> TaskState {
         () if open.iter().any(|task| task.is_wanted()) => TaskState::Running,
         () if any(TaskState::Missed) => TaskState::Missed,
         () if any(TaskState::Failed) || any(TaskState::Rejected) => TaskState::Failed,
+        () if open.iter().any(|task| is_lost(view, task)) => TaskState::Failed,
         () => TaskState::Shutdown,
     }
+}
+
+/// Whether its node has gone without having said how it ended.
+fn is_lost(view: &View, task: &Task) -> bool {
+    let is_open = (TaskState::Assigned..=TaskState::Running).contains(&task.state());
+    task.state() == TaskState::Orphaned || is_open && view.node_of(task).is_none_or(|node| node.is_down())
 }

@@ -182,3 +182,15 @@ fn no_run_is_forced_over_one_that_forbids_it() {
     let refused = world.update_service("c", |spec| spec.task.force_update += 1).unwrap_err();
     assert!(refused.message().contains("its last run is not over"), "{refused}");
 }
+
+#[test]
+fn a_run_that_is_lost_with_its_node_has_failed() {
+    let mut world = World::new(1, 0);
+    world.add_service("c", every_minute("work", Overlap::Allow)).unwrap();
+    until_second(&mut world, 0);
+    world.ticks(10);
+    world.cut("node0");
+    world.ticks(10);
+    let runs = crate::control::runs(&world.view, &world.view.services()["c"]);
+    assert_eq!((runs[0].state(), runs[0].err.as_str()), (TaskState::Failed, "its node was lost"));
+}
