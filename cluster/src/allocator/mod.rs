@@ -48,10 +48,10 @@ impl Brain for Allocator {
         let mut decision = Decision::default();
         keys::renew(view, now_ns, ids, &mut decision);
         let networks = networks::allocate(view, &mut decision);
-        let ingress = networks::ingress(&networks);
+        let (ingress, everywhere) = (networks::ingress(&networks), networks::everywhere(&networks));
         let mut spaces = Spaces::new(view, networks);
         let news = self.reader.read(view, now_ns);
-        self.nodes.allocate(view, news.as_ref(), ingress.as_ref(), &mut spaces, &mut decision);
+        self.nodes.allocate(view, news.as_ref(), everywhere, &mut spaces, &mut decision);
         self.endpoints.allocate(view, news.as_ref(), ingress.as_ref(), &mut spaces, &mut decision);
         tasks::allocate(view, now_ns, ingress.as_ref(), &self.endpoints, &mut spaces, &mut decision);
         tasks::allocate_attachments(view, &mut spaces, &mut decision);

@@ -32,6 +32,13 @@ pub(super) fn ingress(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Option<Ne
     networks.values().find(|n| n.spec.ingress && !n.pending_delete && !n.ipam.is_empty()).map(|n| n.id.clone())
 }
 
+/// Those that every node carries: the mesh's, and the attachable ones that each makes for itself. These cost it only a file, and no
+/// address tells it of a container that is about to join one.
+pub(super) fn everywhere(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<NetworkId> {
+    let own = networks.values().filter(|network| network.spec.attachable && !network.is_overlay());
+    own.map(|network| network.id.clone()).chain(ingress(networks)).collect()
+}
+
 /// All networks that are to stay, those without a subnet given one, and another VXLAN id where somebody else has it on a node.
 pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<NetworkId, Arc<Network>> {
     let mut networks = present(view);

@@ -13,28 +13,28 @@ use crate::store::{News, View, update};
 pub(super) struct Nodes {
     /// Where an address was given or missing last time.
     open: BTreeSet<NodeId>,
-    ingress: Option<NetworkId>,
+    everywhere: Vec<NetworkId>,
 }
 
 impl Nodes {
-    /// All nodes that have ever registered are on the ingress network; on others those with a task or a container of it.
+    /// All nodes that have ever registered are on the networks that are `everywhere`; on others those with a task or a container of it.
     pub(super) fn allocate(
         &mut self,
         view: &View,
         news: Option<&News>,
-        ingress: Option<&NetworkId>,
+        everywhere: Vec<NetworkId>,
         spaces: &mut Spaces,
         decision: &mut Decision,
     ) {
-        let news = news.filter(|_| self.ingress.as_ref() == ingress);
-        self.ingress = ingress.cloned();
+        let news = news.filter(|_| self.everywhere == everywhere);
+        self.everywhere = everywhere;
         let nodes = match news {
             Some(news) => self.concerned(view, news, spaces),
             None => view.nodes().keys().cloned().collect(),
         };
         self.open.clear();
         for node in nodes.iter().filter_map(|id| view.nodes().get(id)) {
-            if !allocate(view, node, ingress, spaces, decision) {
+            if !allocate(view, node, &self.everywhere, spaces, decision) {
                 self.open.insert(node.id.clone());
             }
         }
@@ -53,12 +53,12 @@ impl Nodes {
 fn allocate(
     view: &View,
     node: &Arc<Node>,
-    ingress: Option<&NetworkId>,
+    everywhere: &[NetworkId],
     spaces: &mut Spaces,
     decision: &mut Decision,
 ) -> bool {
     let registered = node.description.is_some();
-    let wanted = networks_of(view, &node.id, ingress.filter(|_| registered));
+    let wanted = networks_of(view, &node.id, if registered { everywhere } else { &[] });
     let is_kept = |own: &&NodeAttachment| wanted.contains(&own.network_id) && spaces.contains(&own.network_id);
     let mut kept: Vec<NodeAttachment> = node.attachments.iter().filter(is_kept).cloned().collect();
     let present: BTreeSet<NetworkId> = kept.iter().map(|own| own.network_id.clone()).collect();
@@ -93,11 +93,11 @@ fn tell(view: &View, node: &Node, network: &NetworkId, reason: &str, decision: &
     }
 }
 
-fn networks_of<'a>(view: &'a View, node: &NodeId, ingress: Option<&'a NetworkId>) -> BTreeSet<&'a NetworkId> {
+fn networks_of<'a>(view: &'a View, node: &NodeId, everywhere: &'a [NetworkId]) -> BTreeSet<&'a NetworkId> {
     let tasks = view
         .tasks_of_node(node)
         .filter(|t| (TaskState::Pending..=TaskState::Running).contains(&t.state()))
         .flat_map(|t| t.networks.iter().map(|n| &n.network_id));
     let containers = view.attachments().values().filter(|a| a.node_id == *node).map(|a| &a.network_id);
-    ingress.into_iter().chain(tasks).chain(containers).filter(|n| !PREDEFINED_NETWORKS.contains(&n.as_str())).collect()
+    everywhere.iter().chain(tasks).chain(containers).filter(|n| !PREDEFINED_NETWORKS.contains(&n.as_str())).collect()
 }

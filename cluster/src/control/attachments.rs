@@ -50,7 +50,7 @@ impl ControlService {
                     container_id: request.container_id.clone(),
                     container_name: request.container_name.clone(),
                     aliases: request.aliases.clone(),
-                    address: request.address.clone(),
+                    address: if network.is_overlay() { request.address.clone() } else { String::new() },
                     ..Attachment::default()
                 };
                 let id = attachment.id.clone();
@@ -101,8 +101,13 @@ impl ControlService {
 
     async fn lent(&self, id: &str) -> Result<CreateAttachmentResponse, Error> {
         let mut views = self.store.watch();
-        let decided =
-            |view: &View| view.attachments().get(id).is_none_or(|a| a.is_allocated() || !a.allocation_error.is_empty());
+        let decided = |view: &View| {
+            // On other networks than overlays, its node gives out the addresses.
+            let needs_one = |a: &Attachment| view.networks().get(&a.network_id).is_none_or(|it| it.is_overlay());
+            view.attachments()
+                .get(id)
+                .is_none_or(|a| a.is_allocated() || !a.allocation_error.is_empty() || !needs_one(a))
+        };
         let waiting = views.wait_for(|view| decided(view));
         let timed_out = self.surroundings.clock.limit(self.timing.proposal(), waiting).await.is_err();
         let view = self.store.view();

@@ -490,8 +490,8 @@ fn check_nodes_own(spec: &NetworkSpec) -> Result<(), Error> {
             spec.driver
         )));
     }
-    if spec.ingress || spec.attachable {
-        return Err(invalid("--ingress and --attachable are for overlay networks only"));
+    if spec.ingress {
+        return Err(invalid("--ingress is for overlay networks only"));
     }
     if !spec.ipam.is_empty() || !spec.driver_options.is_empty() || spec.internal {
         return Err(invalid(format!("it has the settings of each node's {}: leave out its own", spec.config_from)));

@@ -2,7 +2,7 @@
 
 use super::{AttachmentId, Meta, NetworkId, NodeId};
 
-/// A container that `skep run --network` joins to an attachable overlay.
+/// A container that `skep run --network` joins to an attachable network. It is given an address on overlays only.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Attachment {
     /// Which.

@@ -247,7 +247,7 @@ pub struct EndpointConfig {
     pub network: String,
     /// Whether it is an overlay of the swarm.
     pub overlay: bool,
-    /// Name of an overlay, for `inspect` and `ps`.
+    /// Name of a network of the swarm's, for `inspect` and `ps`; `None` for this machine's own.
     pub network_name: Option<String>,
     /// Address; overlays: given by the cluster.
     pub address: Option<Ipv4Addr>,

@@ -141,8 +141,10 @@ fn services_are_on_networks_with_each_nodes_own_settings() {
     one.skep(&["exec", &swarm::container_of(one, "sensors"), "ping", "-c", "1", &far]).ok();
     two.skep(&["network", "rm", "settings"]).fails_saying(1, &["network lan"]);
 
+    two.skep(&["run", "--rm", "--network", "lan", "busybox"]).fails_saying(125, &["not manually attachable"]);
     one.skep(&["service", "rm", "sensors"]).ok();
     one.skep(&["network", "rm", "lan"]).ok();
+    single_containers_attach(&lab);
     skep_tests::wait_until(std::time::Duration::from_secs(60), "the nodes' part of it to be gone", || {
         let removed = two.skep(&["network", "rm", "settings"]);
         (removed.code == 0).then_some(()).ok_or(removed.to_string())
@@ -160,6 +162,25 @@ fn services_are_on_networks_with_each_nodes_own_settings() {
         let is_told = shown.contains("\"Name\":\"node") && shown.contains("there is no network nowhere here");
         is_told.then_some(()).ok_or(shown)
     });
+}
+
+/// To a network of the swarm's that is made of each node's `settings`.
+fn single_containers_attach(lab: &Lab) {
+    let (one, two) = (lab.node(1), lab.node(2));
+    let create = ["network", "create", "-d", "macvlan", "--scope", "swarm", "--config-from", "settings"];
+    one.skep(&[&create[..], &["--attachable", "open"]].concat()).ok();
+    let [a, b, c, _] = two.address.octets();
+    let address = format!("{a}.{b}.{c}.150");
+    two.skep(&["run", "-d", "--name", "dns", "--network", "open", "--ip", &address, "busybox", "sleep", "100000"]).ok();
+    two.skep(&["restart", "-t", "0", "dns"]).ok();
+    for _ in 0..3 {
+        one.skep(&["run", "--rm", "--network", "open", "busybox", "ping", "-c", "1", &address]).ok();
+    }
+    two.skep(&["network", "disconnect", "open", "dns"]).ok();
+    two.skep(&["network", "connect", "open", "dns"]).ok();
+    one.skep(&["network", "rm", "open"]).fails_saying(1, &["in use by container dns"]);
+    two.skep(&["rm", "-f", "dns"]).ok();
+    one.skep(&["network", "rm", "open"]).ok();
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! `run --network` on an overlay: the swarm lends an address to the container, under the container's id.
+//! `run --network` on an overlay: the swarm lends an address to the container, under the container's id. On the swarm's
+//! other networks this machine gives out the address, and the lease only keeps the network from being removed.
 //!
 //! ```text
 //! ROOT/leases/CONTAINER.NETWORK    empty; made before the address is asked for, removed after it is given back
@@ -14,7 +15,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skep_cluster::api::{CreateAttachmentRequest, CreateAttachmentResponse, RemoveAttachmentRequest};
+use skep_cluster::api::{CreateAttachmentRequest, CreateAttachmentResponse, NetworkSpec, RemoveAttachmentRequest};
 use skep_common::names::{random_id, short_id};
 use skep_net::{Net, NetworkId};
 use skep_runtime::Runtime;
@@ -48,7 +49,7 @@ impl Engine {
         }
         for (index, EndpointConfig { network: name, .. }) in config.endpoints.iter().enumerate() {
             match runtime.net().networks().get(name) {
-                Ok(network) if network.is_called(name) || !self.is_in_swarm() => {}
+                Ok(network) if network.is_called(name) && !network.is_swarms || !self.is_in_swarm() => {}
                 Ok(_) => overlays.push(index),
                 Err(skep_net::Error::NetworkNotFound { .. }) if self.is_in_swarm() => overlays.push(index),
                 Err(error) => return Err(error.into()),
@@ -94,7 +95,8 @@ impl Engine {
         hostname: Option<&str>,
         endpoint: &mut EndpointConfig,
     ) -> Result<Option<Lease>> {
-        let local = runtime.net().networks().get(&endpoint.network).ok().map(|network| network.id.to_string());
+        let local = runtime.net().networks().get(&endpoint.network).ok().filter(|network| !network.is_swarms);
+        let local = local.map(|network| network.id.to_string());
         if local.is_some() {
             match self.meant_network(&endpoint.network).await {
                 Ok(Meant::Machines(view)) => {
@@ -138,19 +140,22 @@ impl Engine {
         };
         let address = lent_address(&answer);
         let network = answer.network.unwrap_or_default();
-        let network_name = network.spec.clone().unwrap_or_default().annotations.unwrap_or_default().name;
+        let NetworkSpec { annotations, config_from, .. } = network.spec.unwrap_or_default();
+        let network_name = annotations.unwrap_or_default().name;
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
         // Not renamed: another command may be lent the same, and have done so.
         std::fs::write(lease.marker(self), "").map_err(Error::file("write", &lease.marker(self)))?;
         if marker != lease.marker(self) {
             std::fs::remove_file(&marker).ok();
         }
-        let address = address?;
-        endpoint.address = Some(address);
         endpoint.network = network.id;
-        endpoint.overlay = true;
+        endpoint.overlay = config_from.is_empty();
         endpoint.network_name = Some(network_name.clone());
-        if let Err(error) = arrival(runtime.net(), id, &endpoint.network, address).await {
+        let arrived = match endpoint.overlay {
+            true => arrival(runtime.net(), id, &endpoint.network, *endpoint.address.insert(address?)).await,
+            false => own_arrival(runtime.net(), &endpoint.network, &config_from).await,
+        };
+        if let Err(error) = arrived {
             self.give_back(&[lease]).await.ok();
             return Err(error.because(format!("network {network_name} did not come to this node")));
         }
@@ -203,8 +208,20 @@ fn not_found(network: &str) -> Error {
 /// The network comes to this node because of the lease: waits for the agent to have made it. That it is here says nothing before
 /// the node knows of the lease: it may be about to go with the last container that was on it.
 async fn arrival(net: &Net, container: &str, network: &str, address: Ipv4Addr) -> Result<()> {
-    let (id, deadline) = (NetworkId::new(network)?, tokio::time::Instant::now() + ARRIVAL_PATIENCE);
-    while !net.is_lent(&id, address, short_id(container))? {
+    let id = NetworkId::new(network)?;
+    wait_for(net, network, || Ok(net.is_lent(&id, address, short_id(container))?)).await
+}
+
+/// The same for one that is made of this machine's `settings`, and stays whoever is on it.
+async fn own_arrival(net: &Net, network: &str, settings: &str) -> Result<()> {
+    let remedy = || format!("it takes settings of this machine (network create --config-only {settings})");
+    net.networks().get(settings).map_err(|error| Error::from(error).because(remedy()))?;
+    wait_for(net, network, || Ok(net.networks().get(network).is_ok())).await
+}
+
+async fn wait_for(net: &Net, network: &str, has_come: impl Fn() -> Result<bool>) -> Result<()> {
+    let deadline = tokio::time::Instant::now() + ARRIVAL_PATIENCE;
+    while !has_come()? {
         if tokio::time::Instant::now() > deadline {
             return Ok(net.inspect_network(network).map(drop)?);
         }
@@ -233,8 +250,8 @@ pub(crate) fn of_endpoints(record: &ContainerRecord, endpoints: &[EndpointConfig
     if record.resolved.labels.contains_key(crate::executor::TASK_LABEL) {
         return Vec::new();
     }
-    let overlays = endpoints.iter().filter(|endpoint| endpoint.overlay);
-    overlays.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
+    let lent = endpoints.iter().filter(|endpoint| is_swarms(endpoint));
+    lent.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
 }
 
 /// Whether a container is on an overlay because it is a task of a service that is; `network` is a name, or the beginning of an id.
@@ -250,5 +267,10 @@ pub(crate) fn is_its_services(engine: &Engine, record: &ContainerRecord, network
 fn endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
     let is_it =
         |own: &&EndpointConfig| own.network.starts_with(network) || own.network_name.as_deref() == Some(network);
-    record.config.endpoints.iter().filter(|own| own.overlay).find(is_it)
+    record.config.endpoints.iter().filter(|own| is_swarms(own)).find(is_it)
+}
+
+/// Only the swarm's networks are written down by their ids, with their names beside them.
+fn is_swarms(endpoint: &EndpointConfig) -> bool {
+    endpoint.overlay || endpoint.network_name.is_some()
 }

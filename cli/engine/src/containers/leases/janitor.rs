@@ -206,7 +206,7 @@ fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Leas
                             .and_then(|id| runtime.net().is_lent(&id, *address, short_id(container)))
                             .unwrap_or(true)
                     };
-                    match endpoint.address.filter(|address| !is_lent(address)) {
+                    match endpoint.address.filter(|address| endpoint.overlay && !is_lent(address)) {
                         Some(address) => Fate::Forgotten(news, address),
                         None => Fate::There((news, lent)),
                     }
