@@ -118,11 +118,11 @@ fn echo(lab: &Lab) {
     let program = ["--health-start-interval", "100ms", "busybox", &loader, "--library-path", LIBRARIES];
     let words = [&place[..], &files, &health, &program, &["/host/bin/perl", "-e", ECHO]].concat();
     lab.node(1).skep(&words).ok();
+    wait_running(lab.node(1), "echo", 3);
     let mut ask = swarm::caller(lab, 9000);
     for node in &lab.nodes {
         wait_until(Duration::from_secs(40), &format!("an echo by way of {}", node.name), || ask(node));
     }
-    wait_running(lab.node(1), "echo", 3);
 }
 
 /// What is to stop gets nothing new on any node, and ends what it has begun.

@@ -1,29 +1,32 @@
-//! Runs the network and swarm tests in a virtual machine with Debian's cloud kernel: `make test-vm`.
+//! Runs the network and swarm tests in virtual machines with Debian's cloud kernel: `make test-vm`.
 //!
 //! QEMU emulates the processor in software, so no hypervisor is needed. The kernel is unpacked from Debian's package,
 //! never installed; a small initial RAM disk finds the real root, an ext4 image holding the tests, `skep`, and the
 //! handful of Debian's programs that the lab calls. There is cgroup v2, IPVS and every capability.
 //!
-//! Arguments choose tests of the front door by their names (default: those that another kernel may change, and what is
-//! about the kernel itself); `mixed` stands for those of balancing between nodes of both kinds, `reboots` for what is left when the
-//! machine has lost its power.
+//! Several machines run side by side, each with one processor: emulated ones are slower in company, and now and then wait for each other
+//! for ever. Arguments choose [`machines`], or tests by parts of their names.
 #![allow(clippy::print_stdout, reason = "this is a program for people")]
+
+mod machines;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::symlink;
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use machines::{Machine, POWER_CUT, TESTS};
 use skep_tests::Lab;
 use skep_tests::images::tutorial::libraries;
-use skep_tests::lab::{MIXED, PREPARED, TIME_SCALE};
+use skep_tests::lab::PREPARED;
 use skep_tests::program::{bound_to_us, run, tool};
 use skep_tests::skep;
 
@@ -32,15 +35,7 @@ const KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
 const RESULT: &str = "VM-RESULT:";
 /// The line it begins with.
 const BOOTED: &str = "VM-KERNEL:";
-const LIMIT: Duration = Duration::from_secs(20 * 60);
-/// How often the machine is started. Once in some fifty runs, an interrupt from one emulated processor to the other is
-/// lost, and both wait for ever, with interrupts on, in the kernel: no program of ours can do that to it.
-const BOOTS: u32 = 3;
-/// What the kernel says when a processor has been busy in it for a minute.
-const STUCK: &str = "Kernel panic - not syncing: softlockup";
-
-/// What it prints when its power is about to be cut, so that it is booted again from the same disk.
-const POWER_CUT: &str = "VM-POWER-CUT";
+const LIMIT: Duration = Duration::from_secs(30 * 60);
 
 /// How a boot ended.
 enum End {
@@ -48,8 +43,6 @@ enum End {
     Result(i32),
     /// In the middle of it all.
     PowerCut,
-    /// With processors that were stuck.
-    Stuck,
 }
 
 /// Where a virtio disk needs them, in the order of their dependencies.
@@ -83,11 +76,7 @@ const PROGRAMS: [&str; 17] = [
 
 fn main() -> ExitCode {
     match test() {
-        Ok(0) => ExitCode::SUCCESS,
-        Ok(code) => {
-            println!("the tests failed in the virtual machine with {code}");
-            ExitCode::FAILURE
-        }
+        Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("{error:#}");
             ExitCode::FAILURE
@@ -95,98 +84,50 @@ fn main() -> ExitCode {
     }
 }
 
-/// The tests of the front door that meet another kernel here than on the machine itself: its addresses, IPVS, cgroup v2.
-/// Who may join, and whose images may be pulled, is no business of a kernel.
-const ABOUT_THE_KERNEL: [&str; 14] = [
-    "containers::the_hosts_cgroups_are_seen",
-    "network::",
-    "ipv6",
-    "connect::containers_are_on_the_nodes_own_network",
-    "connect::a_vlan_is_there",
-    "confined::",
-    "connect::who_may_do_all_to_his_network",
-    "swarm::the_tutorial",
-    "swarm::services_follow_their_nodes",
-    "oci::a_container_is_what_its_bundle_says",
-    "oci::limits_are_set_and_updated",
-    "scopes::",
-    "space::a_containers_own_files_have_a_limit",
-    "rootless::",
-];
-
-/// The tests that need SELinux, of which a kernel can only have one at a time with AppArmor: the machine is booted once more.
-const ABOUT_LABELS: &str = "labels::";
-/// What the kernel is told for it.
-const WITH_SELINUX: &str = "security=selinux enforcing=1";
-
-/// The tests of balancing, draining and faults, for which the machine is booted once more: a part of the nodes has IPVS there,
-/// the others nftables.
-const ABOUT_BALANCING: [&str; 3] = [
-    "network::overlays_names_and_virtual_addresses",
-    "network::the_routing_mesh",
-    "faults::a_worker_loses_its_agent_and_then_its_cable",
-];
-/// What the kernel is told for it, and heeds not.
-const WITH_BOTH: &str = "skep.balancers=both";
-
-/// The test of a machine that is booted twice.
-const ABOUT_REBOOTS: &str = "reboots::";
-/// What the kernel is told for it, and heeds not.
-const WITH_REBOOT: &str = "skep.boots=two";
-
-/// A test program, and how it is run in the machine.
-struct Run {
-    test: &'static str,
-    /// How many tests at a time. Most of a test is waiting, even where the processor is emulated.
-    threads: u8,
-    /// Parts of the names of the tests that are run; none: all.
-    filters: Vec<String>,
-}
-
-fn test() -> Result<i32> {
-    let all: Vec<String> = std::env::args().skip(1).collect();
-    let is_asked = |begin: &str| all.is_empty() || all.iter().any(|word| word.starts_with(begin));
-    let own_machine = ["labels", "mixed", "reboots"];
-    let chosen = all.iter().filter(|word| !own_machine.iter().any(|begin| word.starts_with(begin)));
-    let chosen: Vec<String> = chosen.cloned().collect();
-    let door = |filters| Run { test: "front_door", threads: 2, filters };
-    let of_the_door = if chosen.is_empty() { ABOUT_THE_KERNEL.map(ToOwned::to_owned).to_vec() } else { chosen.clone() };
-    // The last one, and alone: it spoils the machine.
-    let runs = vec![door(of_the_door), Run { test: "missing_modules", threads: 1, filters: chosen.clone() }];
-    let machines = [
-        ("", all.is_empty() || !chosen.is_empty()),
-        (WITH_SELINUX, is_asked(own_machine[0])),
-        (WITH_BOTH, is_asked(own_machine[1])),
-        (WITH_REBOOT, is_asked(own_machine[2])),
-    ];
+fn test() -> Result<()> {
+    let machines = machines::chosen(&std::env::args().skip(1).collect::<Vec<_>>());
     let directory = target()?.join("vm");
     fs::create_dir_all(&directory)?;
     let kernel = Kernel::unpack(&directory)?;
-    let names: Vec<&str> = runs.iter().map(|run| run.test).collect();
-    let tests: Vec<(PathBuf, Run)> = build_tests(&names)?.into_iter().zip(runs).collect();
     let ram_disk = ram_disk(&directory, &kernel)?;
-    let tree = root(&directory, &kernel, &tests)?;
-    let mut result = 0;
-    for (options, _) in machines.into_iter().filter(|(_, wanted)| *wanted) {
-        result = result.max(run_machine(&kernel, &ram_disk, || image(&directory, &tree), options)?);
-    }
-    Ok(result)
+    let tree = root(&directory, &kernel, &machines)?;
+    let waiting = Mutex::new(machines.iter());
+    let work = || -> Vec<String> {
+        let own = std::iter::from_fn(|| waiting.lock().ok()?.next());
+        let failure = |machine: &Machine| {
+            let error = run_machine(&kernel, &ram_disk, &tree, machine).err()?;
+            Some(format!("the virtual machine `{}`: {error:#}", machine.name))
+        };
+        own.filter_map(failure).collect()
+    };
+    // Much of a test is waiting, even where the processor is emulated.
+    let at_a_time = thread::available_parallelism()?.get() + 1;
+    let failures: Vec<String> = thread::scope(|scope| {
+        let workers: Vec<_> = (0..at_a_time).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    });
+    ensure!(failures.is_empty(), failures.join("\n"));
+    Ok(())
 }
 
-/// Boots until the tests have ended; the result is their exit code.
-fn run_machine(kernel: &Kernel, ram_disk: &Path, disk: impl Fn() -> Result<PathBuf>, options: &str) -> Result<i32> {
-    for _ in 0..BOOTS {
-        let disk = disk()?;
-        let mut end = End::PowerCut;
-        while matches!(end, End::PowerCut) {
-            end = boot(kernel, ram_disk, &disk, options)?;
+/// Boots a machine until its tests have ended, and then prints all that it has.
+fn run_machine(kernel: &Kernel, ram_disk: &Path, tree: &Path, machine: &Machine) -> Result<()> {
+    let disk = tree.with_file_name(format!("{}.img", machine.name));
+    image(&disk, tree)?;
+    println!("booting `{}` in QEMU", machine.name);
+    let (options, mut said) = (format!("machine={} {}", machine.name, machine.options), Vec::new());
+    let result = loop {
+        match boot(kernel, ram_disk, &disk, &options, &mut said) {
+            Ok(End::PowerCut) => {}
+            Ok(End::Result(code)) => break Ok(code),
+            Err(error) => break Err(error),
         }
-        if let End::Result(code) = end {
-            return Ok(code);
-        }
-        println!("the emulated processors wait for each other for ever: the machine is started anew");
-    }
-    bail!("the virtual machine got stuck {BOOTS} times")
+    };
+    println!("\n     The virtual machine `{}`\n{}", machine.name, said.join("\n"));
+    fs::remove_file(disk)?;
+    let code = result?;
+    ensure!(code == 0, "the tests failed with {code}");
+    Ok(())
 }
 
 /// What SELinux needs on the root disk: a policy, and the labels that it has for containers.
@@ -353,8 +294,8 @@ fn ram_disk(directory: &Path, kernel: &Kernel) -> Result<PathBuf> {
     Ok(archive)
 }
 
-/// All that is on the root disk of the machine.
-fn root(directory: &Path, kernel: &Kernel, tests: &[(PathBuf, Run)]) -> Result<PathBuf> {
+/// All that is on the root disks of the machines.
+fn root(directory: &Path, kernel: &Kernel, machines: &[Machine]) -> Result<PathBuf> {
     let tree = directory.join("root");
     fs::remove_dir_all(&tree).ok();
     for inside in [
@@ -406,25 +347,18 @@ fn root(directory: &Path, kernel: &Kernel, tests: &[(PathBuf, Run)]) -> Result<P
     run(Command::new("cp").arg("-a").arg(images).arg(tree.join("images")))?.success()?;
     drop(lab);
     policy(&tree)?;
-    let mut runs = String::new();
-    for (path, run) in tests {
-        let name = path.file_name().context("a test without a name")?;
+    for (name, path) in TESTS.into_iter().zip(build_tests(&TESTS)?) {
         fs::copy(path, tree.join("tests").join(name))?;
-        let arguments: String = run.filters.iter().map(|word| format!(" '{word}'")).collect();
-        runs.push_str(&format!(
-            "echo; echo '     Running {0} in the virtual machine'\n\
-             /tests/{0} --test-threads={1}{arguments} || result=$?\n",
-            name.to_string_lossy(),
-            run.threads
-        ));
     }
-    let door = tests.first().and_then(|(path, _)| path.file_name()).context("no tests")?.to_string_lossy();
-    write_program(&tree.join("init"), &init(&kernel.version, &runs, &format!("/tests/{door}")))?;
+    for machine in machines {
+        fs::write(tree.join(format!("tests/{}.sh", machine.name)), &machine.script)?;
+    }
+    write_program(&tree.join("init"), &init(&kernel.version))?;
     Ok(tree)
 }
 
-fn init(version: &str, runs: &str, door: &str) -> String {
-    let about_balancing = ABOUT_BALANCING.join(" ");
+/// The kernel hands it `machine` as a variable, as it does with every option that it does not know.
+fn init(version: &str) -> String {
     format!(
         "#!/bin/sh\nexport PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TERM=dumb\n\
          mount -t proc proc /proc\nmount -t sysfs sys /sys\nmount -t securityfs security /sys/kernel/security\nmount -t devtmpfs dev /dev\n\
@@ -435,29 +369,17 @@ fn init(version: &str, runs: &str, door: &str) -> String {
          for module in {BOOT_MODULES}; do modprobe $module || echo \"no module $module\"; done\n\
          ip link set lo up\nhostname vm\nulimit -n 65536\n\
          export SKEP_BIN=/usr/bin/skep SKEP_TEST_SLOW=8 {PREPARED}=/images RUST_BACKTRACE=0\n\
-         result=0\n\
-         if grep -q security=selinux /proc/cmdline; then\n\
-         mount -t selinuxfs selinuxfs /sys/fs/selinux\ndd if=/etc/selinux/policy of=/sys/fs/selinux/load bs=1M\n\
-         {door} {ABOUT_LABELS} || {{ result=$?; dmesg | grep denied | tail -n 20; }}\n\
-         elif grep -q {WITH_BOTH} /proc/cmdline; then\n\
-         export {MIXED}=yes {TIME_SCALE}=4\n{door} --test-threads=2 {about_balancing} || result=$?\n\
-         elif grep -q {WITH_REBOOT} /proc/cmdline; then\n\
-         if [ -e /var/lib/skep ]; then export SKEP_TEST_BOOT=second; else export SKEP_TEST_BOOT=first; fi\n\
-         {door} {ABOUT_REBOOTS} || result=$?\n\
-         if [ $SKEP_TEST_BOOT$result = first0 ]; then sync; echo {POWER_CUT}; poweroff -f; fi\nelse\n{runs}fi\n\
+         result=0\n. /tests/$machine.sh\n\
          echo; echo \"the machine was up for $(cut -d' ' -f1 /proc/uptime) seconds\"\n\
          sync\necho \"{RESULT} $result\"\npoweroff -f\n"
     )
 }
 
-fn image(directory: &Path, tree: &Path) -> Result<PathBuf> {
-    let disk = directory.join("disk.img");
-    fs::remove_file(&disk).ok();
-    File::create(&disk)?.set_len(6 << 30)?;
+fn image(disk: &Path, tree: &Path) -> Result<()> {
+    File::create(disk)?.set_len(6 << 30)?;
     let mut make = Command::new(which("mkfs.ext4")?);
     make.args(["-q", "-F", "-O", "^has_journal", "-E", "lazy_itable_init=1", "-d"]);
-    run(make.arg(tree).arg(&disk))?.success()?;
-    Ok(disk)
+    run(make.arg(tree).arg(disk))?.success().map(drop)
 }
 
 /// Copies `program` and what it needs to the same places below `tree`.
@@ -491,16 +413,17 @@ fn write_program(path: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Boots the machine, prints what it prints, and returns how it ended.
-fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str) -> Result<End> {
+/// Boots the machine, adds the lines that it prints to `said`, and returns how it ended.
+fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str, said: &mut Vec<String>) -> Result<End> {
     // A machine that outlives us would go on for as long as its tests take.
     let mut command = bound_to_us("qemu-system-x86_64");
     command
-        .args(["-machine", "q35", "-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "2", "-m", "3G"])
+        .args(["-machine", "q35", "-accel", "tcg,thread=single", "-cpu", "max", "-m", "2G"])
         .args(["-nographic", "-no-reboot", "-nic", "none", "-append"])
+        // What QEMU has translated of a program serves again only where that is at the same address.
         .arg(format!(
-            "console=ttyS0 quiet panic=-1 softlockup_panic=1 watchdog_thresh=30 mitigations=off no_timer_check \
-             random.trust_cpu=on {options}"
+            "console=ttyS0 quiet panic=-1 norandmaps init_on_alloc=0 mitigations=off no_timer_check random.trust_cpu=on \
+             {options}"
         ))
         .arg("-kernel")
         .arg(&kernel.image)
@@ -510,7 +433,6 @@ fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str) -> Result<
         .arg(format!("file={},format=raw,if=virtio,cache=unsafe", disk.display()))
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
-    println!("booting {} in QEMU", kernel.version);
     let mut machine = command.spawn().context("cannot start QEMU: run `make deps`")?;
     let console = machine.stdout.take().context("a machine without a console")?;
     let pid = nix::unistd::Pid::from_raw(i32::try_from(machine.id())?);
@@ -527,7 +449,7 @@ fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str) -> Result<
             thread::sleep(Duration::from_millis(200));
         }
     });
-    let (mut result, mut stuck, mut is_cut) = (None, false, false);
+    let (mut result, mut is_cut) = (None, false);
     // What the firmware says is of interest only if nothing follows it.
     let mut firmware = Vec::new();
     let mut booted = false;
@@ -536,7 +458,7 @@ fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str) -> Result<
         let line = line.trim_end();
         if let Some(at) = line.find(BOOTED) {
             booted = true;
-            println!("{}", line.get(at..).unwrap_or_default());
+            said.extend(line.get(at..).map(ToOwned::to_owned));
         } else if !booted {
             firmware.push(line.to_owned());
         } else if let Some(code) = line.strip_prefix(RESULT) {
@@ -544,20 +466,17 @@ fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str) -> Result<
         } else if line == POWER_CUT {
             is_cut = true;
         } else {
-            stuck |= line.contains(STUCK);
-            println!("{line}");
-            std::io::stdout().flush()?;
+            said.push(line.to_owned());
         }
     }
     machine.wait()?;
     over.store(true, Ordering::Relaxed);
     if !booted {
-        bail!("the virtual machine does not boot:\n{}", firmware.join("\n"));
+        bail!("it does not boot:\n{}", firmware.join("\n"));
     }
     match result {
         Some(code) => Ok(End::Result(code)),
-        None if stuck => Ok(End::Stuck),
         None if is_cut => Ok(End::PowerCut),
-        None => bail!("the virtual machine ended without a result"),
+        None => bail!("it ended without a result"),
     }
 }

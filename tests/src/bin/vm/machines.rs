@@ -1,0 +1,118 @@
+//! Which tests run in which machine.
+
+use skep_tests::lab::{MIXED, TIME_SCALE};
+
+/// The test programs, as they are called in /tests.
+pub(crate) const TESTS: [&str; 3] = [DOOR, OVERLAY, MODULES];
+const DOOR: &str = "front_door";
+const OVERLAY: &str = "overlay";
+/// It spoils the machine.
+const MODULES: &str = "missing_modules";
+
+/// What a machine prints when its power is about to be cut, so that it is booted again from the same disk.
+pub(crate) const POWER_CUT: &str = "VM-POWER-CUT";
+
+/// The tests of containers that meet another kernel here than on the machine itself. Who may join, and whose images may be pulled, is no
+/// business of a kernel.
+const ABOUT_CONTAINERS: [&str; 10] = [
+    "containers::the_hosts_cgroups_are_seen",
+    "connect::containers_are_on_the_nodes_own_network",
+    "connect::a_vlan_is_there",
+    "connect::who_may_do_all_to_his_network",
+    "confined::",
+    "oci::a_container_is_what_its_bundle_says",
+    "oci::limits_are_set_and_updated",
+    "scopes::",
+    "space::a_containers_own_files_have_a_limit",
+    "rootless::",
+];
+
+/// The same of a swarm's networks.
+const ABOUT_NETWORKS: [&str; 4] = ["network::", "ipv6", "swarm::the_tutorial", "swarm::services_follow_their_nodes"];
+
+/// The tests of balancing, draining, affinity, clients' addresses and faults, of the front door and of overlays. They run with IPVS,
+/// and again where every other node has nftables.
+const ABOUT_BALANCING: [&str; 11] = [
+    "network::overlays_names_and_virtual_addresses",
+    "network::the_routing_mesh",
+    "faults::a_worker_loses_its_agent_and_then_its_cable",
+    "updates::nobody_is_turned_away",
+    "updates::a_lost_node",
+    "services_are_reached_by_virtual_address",
+    "a_client_keeps_its_task",
+    "a_client_may_use_one_port",
+    "a_draining_task_keeps",
+    "clients_keep_their_addresses",
+    "churn::",
+];
+
+/// Those in which only the balancer of the node that is asked has a part: nodes of both kinds would show nothing more.
+const ABOUT_ONE_BALANCER: [&str; 8] = [
+    "faults::a_node_that_comes_back",
+    "a_backend_that_is_back",
+    "a_sender_over_udp",
+    "applying_again_does_nothing",
+    "datagrams::",
+    "idle::",
+    "transports::",
+    "the_mesh_is_entered_over_ipv6",
+];
+
+/// A machine, and what it does once it is up.
+pub(crate) struct Machine {
+    pub(crate) name: &'static str,
+    /// For its kernel.
+    pub(crate) options: &'static str,
+    /// For its shell: `result` is to be the exit code of tests that fail.
+    pub(crate) script: String,
+}
+
+impl Machine {
+    fn new(name: &'static str, script: String) -> Self {
+        Self { name, options: "", script }
+    }
+}
+
+/// The machines that the words name, and one for the tests that the other words are parts of the names of. Without any: all.
+pub(crate) fn chosen(words: &[String]) -> Vec<Machine> {
+    let mut machines = all();
+    let is_test = |word: &&str| machines.iter().all(|machine| machine.name != *word);
+    let tests: Vec<&str> = words.iter().map(String::as_str).filter(is_test).collect();
+    machines.retain(|machine| words.is_empty() || words.iter().any(|word| word == machine.name));
+    machines.extend((!tests.is_empty()).then(|| Machine::new("chosen", run(&TESTS, &tests))));
+    machines
+}
+
+/// Those that take longest come first.
+fn all() -> Vec<Machine> {
+    let skipped = ABOUT_BALANCING.into_iter().flat_map(|test| ["--skip", test]);
+    let networks: Vec<&str> = ABOUT_NETWORKS.into_iter().chain(skipped).collect();
+    let balancing = run(&[DOOR, OVERLAY], &ABOUT_BALANCING);
+    let labels = format!(
+        "mount -t selinuxfs selinuxfs /sys/fs/selinux\ndd if=/etc/selinux/policy of=/sys/fs/selinux/load bs=1M\n\
+         {}[ $result = 0 ] || dmesg | grep denied | tail -n 20\n",
+        run(&[DOOR], &["labels::"])
+    );
+    let reboots = format!(
+        "if [ -e /var/lib/skep ]; then export SKEP_TEST_BOOT=second; else export SKEP_TEST_BOOT=first; fi\n\
+         {}if [ $SKEP_TEST_BOOT$result = first0 ]; then sync; echo {POWER_CUT}; poweroff -f; fi\n",
+        run(&[DOOR], &["reboots::"])
+    );
+    vec![
+        Machine::new("networks", run(&[DOOR], &networks)),
+        Machine::new("ipvs", format!("export {TIME_SCALE}=4\n{balancing}")),
+        Machine::new("mixed", format!("export {TIME_SCALE}=4 {MIXED}=yes\n{balancing}")),
+        Machine::new("balancer", run(&[DOOR, OVERLAY], &ABOUT_ONE_BALANCER)),
+        Machine::new("containers", run(&[DOOR], &ABOUT_CONTAINERS)),
+        Machine::new("modules", run(&[MODULES], &[])),
+        Machine::new("reboots", reboots),
+        // A kernel has either that or AppArmor.
+        Machine { options: "security=selinux enforcing=1", ..Machine::new("labels", labels) },
+    ]
+}
+
+/// The lines that run these programs, each with the same arguments.
+fn run(programs: &[&str], arguments: &[&str]) -> String {
+    let arguments: String = arguments.iter().map(|word| format!(" '{word}'")).collect();
+    programs.iter().map(|program| format!("/tests/{program} --test-threads=1{arguments} || result=$?\n")).collect()
+}
