@@ -10,12 +10,12 @@ use super::{
     APP, INGRESS, Node, TASKS, Task, app, apply, connect, ingress, intent, leave_quietly, network, running, wire,
 };
 
-fn udp(published: u16, target: u16) -> PublishedPort {
+pub(super) fn udp(published: u16, target: u16) -> PublishedPort {
     PublishedPort { host_ip: None, published, target, protocol: PortProtocol::Udp, masquerade: false }
 }
 
 /// Has the service and one task of it publish these ports, in the order that is the harder one for the host's rules.
-fn publish(nodes: &[Node; 2], task: Task, sandbox: &Sandbox, ports: &[PublishedPort]) {
+pub(super) fn publish(nodes: &[Node; 2], task: Task, sandbox: &Sandbox, ports: &[PublishedPort]) {
     for node in nodes {
         let mut wanted = intent(nodes, node, &[task]);
         wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.to_vec());
