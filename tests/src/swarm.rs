@@ -1,6 +1,6 @@
 //! What the tests ask of a swarm again and again, in terms of `skep` commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::panic::resume_unwind;
@@ -275,7 +275,7 @@ pub fn under_load<T>(nodes: &[Node], clients: Vec<Client<'_>>, work: impl FnOnce
                 drop(begins.take());
             }
             failures.extend(ask(node).err().map(|error| format!("visit {visit}, {}: {error}", node.name)));
-            thread::sleep(Duration::from_millis(10));
+            thread::sleep(slow(Duration::from_millis(10)));
         }
         failures
     };
@@ -308,6 +308,21 @@ pub fn wait_mesh(lab: &Lab, port: u16, words: &str) {
         wait_until(Duration::from_secs(60), &what, || {
             let page = fetch(lab.node(1), node, port, "/")?;
             page.contains(words).then_some(()).ok_or(page)
+        });
+    }
+}
+
+/// Waits until so many `tasks` of the lab's nginx have answered on `port` of every node: one that runs is not yet listening.
+///
+/// # Panics
+/// When a minute (stretched on slow machines) passes without it.
+#[track_caller]
+pub fn wait_answers(lab: &Lab, port: u16, tasks: usize) {
+    for node in &lab.nodes {
+        let mut hosts = BTreeSet::new();
+        wait_until(Duration::from_secs(60), &format!("{tasks} tasks to answer by way of {}", node.name), || {
+            hosts.insert(fetch(lab.node(1), node, port, "/host")?);
+            (hosts.len() >= tasks).then_some(()).ok_or(format!("{hosts:?}"))
         });
     }
 }

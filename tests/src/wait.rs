@@ -28,13 +28,15 @@ pub fn wait_until<T>(limit: Duration, what: &str, mut condition: impl FnMut() ->
 /// The last reason `condition` gave when the time is over.
 pub fn try_until<T>(limit: Duration, condition: &mut impl FnMut() -> Result<T, String>) -> Result<T, String> {
     let deadline = Instant::now() + slow(limit);
-    let mut pause = Duration::from_millis(10);
+    let (mut pause, longest) = (Duration::from_millis(10), Duration::from_millis(250));
     loop {
+        let begun = Instant::now();
         match condition() {
             Ok(value) => return Ok(value),
             Err(reason) if Instant::now() > deadline => return Err(reason),
-            Err(_) => thread::sleep(pause),
+            // Most of a busy processor is left to what is waited for.
+            Err(_) => thread::sleep((begun.elapsed() * 3).min(slow(longest)).max(pause)),
         }
-        pause = (pause * 2).min(Duration::from_millis(250));
+        pause = (pause * 2).min(longest);
     }
 }

@@ -25,7 +25,7 @@ fn a_worker_loses_its_agent_and_then_its_cable() {
     swarm::form(&lab, 1);
     one.skep(&["service", "create", "-d", "--name", "web", "--replicas", "3", "-p", "8080:80", "nginx"]).ok();
     wait_running(one, "web", 3);
-    wait_mesh(&lab, 8080, &welcome("latest"));
+    swarm::wait_answers(&lab, 8080, 3);
     let before = containers(three);
     let pid = |name: &str| three.skep(&["inspect", "--format", "{{.State.Pid}}", name]).ok();
     let process = pid(&before[0]);

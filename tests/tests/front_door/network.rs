@@ -139,17 +139,9 @@ fn the_routing_mesh() {
         assert_eq!([1, 2].map(has_ipvs), [true, false]);
     }
     one.skep(&["service", "create", "-d", "--name", "web", "--replicas", "2", "-p", "8080:80", "nginx"]).ok();
-    let tasks = wait_running(one, "web", 2);
+    wait_running(one, "web", 2);
     // Every node answers, also the one without a task, and asks all tasks in turn.
-    wait_mesh(&lab, 8080, &welcome("latest"));
-    for node in &lab.nodes {
-        let mut hosts = BTreeSet::new();
-        let what = format!("both tasks behind {} (tasks: {tasks:?})", node.name);
-        wait_until(Duration::from_secs(30), &what, || {
-            hosts.insert(swarm::fetch(lab.node(2), node, 8080, "/host")?);
-            (hosts.len() == 2).then_some(()).ok_or(format!("{hosts:?}"))
-        });
-    }
+    swarm::wait_answers(&lab, 8080, 2);
     // From a machine outside the swarm.
     let there = lab.node(3).at(8080);
     let page = lab.switch.inside(move || skep_tests::http::get(there, "/")).unwrap();

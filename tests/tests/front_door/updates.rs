@@ -108,6 +108,11 @@ fn what_does_not_get_on_is_told() {
 const ECHO: &str = "$SIG{TERM} = sub { exit }; socket(S, 2, 2, 0); bind(S, pack('S n x12', 2, 9000)) or die; \
                     send(S, $text, 0, $from) while defined($from = recv(S, $text, 99, 0));";
 
+/// How often a task that starts is asked whether it is healthy.
+fn often() -> String {
+    format!("{}ms", slow(Duration::from_millis(100)).as_millis())
+}
+
 /// Makes a service of three tasks that echo at port 9000 of every node, and waits until they do.
 fn echo(lab: &Lab) {
     const LIBRARIES: &str = "/host/lib/x86_64-linux-gnu";
@@ -115,7 +120,7 @@ fn echo(lab: &Lab) {
     let place = ["service", "create", "-d", "--name", "echo", "--replicas", "3", "-p", "9000:9000/udp"];
     let files = ["--mount", "type=bind,source=/usr,target=/host,readonly"];
     let health = ["--health-cmd", "grep -q :2328 /proc/net/udp", "--health-start-period", "60s"];
-    let program = ["--health-start-interval", "100ms", "busybox", &loader, "--library-path", LIBRARIES];
+    let program = ["--health-start-interval", &often(), "busybox", &loader, "--library-path", LIBRARIES];
     let words = [&place[..], &files, &health, &program, &["/host/bin/perl", "-e", ECHO]].concat();
     lab.node(1).skep(&words).ok();
     wait_running(lab.node(1), "echo", 3);
@@ -135,10 +140,10 @@ fn nobody_is_turned_away_while_tasks_are_replaced() {
     let words = ["service", "create", "-d", "--name", "web", "--replicas", "3", "-p", "8080:80", "--stop-drain", "1s"];
     // Who runs is not yet listening.
     let health = ["--health-cmd", "grep -q :0050 /proc/net/tcp", "--health-start-period", "60s"];
-    one.skep(&[&words[..], &health, &["--health-start-interval", "100ms", "nginx"]].concat()).ok();
+    one.skep(&[&words[..], &health, &["--health-start-interval", &often(), "nginx"]].concat()).ok();
     echo(&lab);
     wait_running(one, "web", 3);
-    wait_mesh(&lab, 8080, &welcome("latest"));
+    swarm::wait_answers(&lab, 8080, 3);
     let clients = vec![swarm::passer_by(&lab, 8080), swarm::regular(&lab, 8080), swarm::caller(&lab, 9000)];
     let ((), failures) = swarm::under_load(&lab.nodes, clients, || {
         for service in ["web", "echo"] {
@@ -181,7 +186,7 @@ fn a_lost_node_takes_with_it_only_what_it_was_answering() {
     swarm::form(&lab, 1);
     one.skep(&["service", "create", "-d", "--name", "web", "--mode", "global", "-p", "8080:80", "nginx"]).ok();
     wait_running(one, "web", 3);
-    wait_mesh(&lab, 8080, &welcome("latest"));
+    swarm::wait_answers(&lab, 8080, 3);
     let clients = (0..CLIENTS).map(|_| patient(&lab)).collect();
     let ((), failures) = swarm::under_load(&lab.nodes[..2], clients, || {
         lab.node(3).partition().unwrap();

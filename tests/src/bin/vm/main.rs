@@ -418,7 +418,7 @@ fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str, said: &mut
     // A machine that outlives us would go on for as long as its tests take.
     let mut command = bound_to_us("qemu-system-x86_64");
     command
-        .args(["-machine", "q35", "-accel", "tcg,thread=single", "-cpu", "max", "-m", "2G"])
+        .args(["-machine", "q35", "-accel", "tcg,thread=single", "-cpu", "qemu64,+rdrand", "-m", "2G"])
         .args(["-nographic", "-no-reboot", "-nic", "none", "-append"])
         // What QEMU has translated of a program serves again only where that is at the same address.
         .arg(format!(
