@@ -31,6 +31,8 @@ use skep_tests::program::{bound_to_us, run, tool};
 use skep_tests::skep;
 
 const KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
+/// Names the file of another package of a kernel, to be booted in its place.
+const OTHER_KERNEL: &str = "SKEP_VM_KERNEL";
 /// The line the guest prints last, followed by the exit code of the tests.
 const RESULT: &str = "VM-RESULT:";
 /// The line it begins with.
@@ -45,14 +47,19 @@ enum End {
     PowerCut,
 }
 
-/// Where a virtio disk needs them, in the order of their dependencies.
+/// Where a virtio disk needs them, in the order of their dependencies. Older kernels have fewer.
 const DISK_MODULES: [&str; 6] =
     ["virtio_ring", "virtio", "virtio_pci_modern_dev", "virtio_pci_legacy_dev", "virtio_pci", "virtio_blk"];
 /// The program that begins every other one, which finds its libraries.
 const LOADER: &str = "/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2";
 /// What a machine loads at boot before skep is used on it.
 const BOOT_MODULES: &str =
-    "overlay veth bridge br_netfilter vxlan nf_tables nft_chain_nat nft_numgen ip_vs ip_vs_rr tun loop quota_v2";
+    "overlay veth bridge vxlan nf_tables nft_chain_nat nft_numgen ip_vs ip_vs_rr tun loop quota_v2";
+/// Mounts the hierarchies as systemd does.
+const CGROUP_V1: &str = "mount -t tmpfs cgroups /sys/fs/cgroup\n\
+    for name in blkio cpu,cpuacct cpuset devices freezer hugetlb memory net_cls,net_prio perf_event pids; do\n\
+    mkdir /sys/fs/cgroup/$name; mount -t cgroup -o $name cgroup /sys/fs/cgroup/$name; done\n\
+    ln -s cpu,cpuacct /sys/fs/cgroup/cpu; ln -s cpu,cpuacct /sys/fs/cgroup/cpuacct";
 /// Debian's programs that the lab calls; the rest is busybox.
 const PROGRAMS: [&str; 17] = [
     "nsenter",
@@ -164,11 +171,13 @@ struct Kernel {
 
 impl Kernel {
     fn unpack(directory: &Path) -> Result<Self> {
-        let tree = directory.join("kernel");
+        let other = std::env::var_os(OTHER_KERNEL).map(PathBuf::from);
+        let name = other.as_deref().and_then(Path::file_stem).map(|name| format!("kernel-{}", name.display()));
+        let tree = directory.join(name.as_deref().unwrap_or("kernel"));
         if !tree.join("complete").exists() {
             fs::remove_dir_all(&tree).ok();
             fs::create_dir_all(&tree)?;
-            Self::download(&tree)?;
+            Self::extract(&other.map_or_else(|| Self::download(&tree), Ok)?, &tree)?;
             File::create(tree.join("complete"))?;
         }
         let modules = only_entry(&tree.join("lib/modules"))?;
@@ -179,7 +188,7 @@ impl Kernel {
         Ok(Self { image: tree.join(format!("boot/vmlinuz-{version}")), version, modules })
     }
 
-    fn download(tree: &Path) -> Result<()> {
+    fn download(tree: &Path) -> Result<PathBuf> {
         let package = match newest_kernel() {
             Ok(package) => package,
             Err(_) => {
@@ -192,28 +201,29 @@ impl Kernel {
         // Its own sandbox cannot write into a directory of root's.
         download.args(["download", "-q", "-o", "APT::Sandbox::User=root", &package]);
         run(download.current_dir(tree))?.success()?;
-        let archive = fs::read_dir(tree)?
+        fs::read_dir(tree)?
             .flatten()
             .map(|entry| entry.path())
             .find(|path| path.extension().is_some_and(|extension| extension == "deb"))
-            .context("apt-get downloaded nothing")?;
-        run(Command::new("dpkg-deb").arg("-x").arg(&archive).arg(tree))?.success()?;
-        fs::remove_file(archive)?;
+            .context("apt-get downloaded nothing")
+    }
+
+    fn extract(archive: &Path, tree: &Path) -> Result<()> {
+        run(Command::new("dpkg-deb").arg("-x").arg(archive).arg(tree))?.success()?;
         let modules = only_entry(&tree.join("lib/modules"))?;
         let version = modules.file_name().context("a kernel without a version")?;
         run(Command::new("depmod").arg("-b").arg(tree).arg(version))?.success()?;
         Ok(())
     }
 
-    fn module(&self, name: &str) -> Result<PathBuf> {
+    fn module(&self, name: &str) -> Result<Option<PathBuf>> {
         let index = fs::read_to_string(self.modules.join("modules.dep"))?;
         let file = format!("/{name}.ko:");
-        index
+        Ok(index
             .lines()
             .filter_map(|line| line.split_inclusive(':').next())
             .find(|path| path.ends_with(&file))
-            .map(|path| self.modules.join(path.trim_end_matches(':')))
-            .with_context(|| format!("this kernel has no module {name}"))
+            .map(|path| self.modules.join(path.trim_end_matches(':'))))
     }
 }
 
@@ -280,7 +290,8 @@ fn ram_disk(directory: &Path, kernel: &Kernel) -> Result<PathBuf> {
     fs::copy(which("busybox")?, tree.join("bin/busybox"))?;
     let mut script = "#!/bin/busybox sh\n/bin/busybox mount -t devtmpfs dev /dev\n".to_owned();
     for module in DISK_MODULES {
-        fs::copy(kernel.module(module)?, tree.join(format!("{module}.ko")))?;
+        let Some(file) = kernel.module(module)? else { continue };
+        fs::copy(file, tree.join(format!("{module}.ko")))?;
         script.push_str(&format!("/bin/busybox insmod /{module}.ko\n"));
     }
     script.push_str(&format!(
@@ -359,14 +370,19 @@ fn root(directory: &Path, kernel: &Kernel, machines: &[Machine]) -> Result<PathB
 
 /// The kernel hands it `machine` as a variable, as it does with every option that it does not know.
 fn init(version: &str) -> String {
+    // Systems of the series 4 come with cgroup v1, and are better off without br_netfilter: it cannot be kept out of overlays there.
+    let (cgroups, more_modules) = match version.starts_with("4.") {
+        true => (CGROUP_V1, ""),
+        false => ("mount -t cgroup2 cgroup2 /sys/fs/cgroup", "br_netfilter"),
+    };
     format!(
         "#!/bin/sh\nexport PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TERM=dumb\n\
          mount -t proc proc /proc\nmount -t sysfs sys /sys\nmount -t securityfs security /sys/kernel/security\nmount -t devtmpfs dev /dev\n\
          mkdir -p /dev/pts /dev/shm\nmount -t devpts -o gid=5,mode=620,ptmxmode=666 devpts /dev/pts\n\
-         mount -t tmpfs run /run\nmount -t tmpfs -o mode=1777 shm /dev/shm\nmount -t cgroup2 cgroup2 /sys/fs/cgroup\n\
+         mount -t tmpfs run /run\nmount -t tmpfs -o mode=1777 shm /dev/shm\n{cgroups}\n\
          ln -sf /proc/self/fd /dev/fd; ln -sf /proc/self/mounts /etc/mtab\n\
-         echo {BOOTED} {version}, cgroup v2: $(cat /sys/fs/cgroup/cgroup.controllers)\n\
-         for module in {BOOT_MODULES}; do modprobe $module || echo \"no module $module\"; done\n\
+         echo {BOOTED} {version}\n\
+         for module in {BOOT_MODULES} {more_modules}; do modprobe $module || echo \"no module $module\"; done\n\
          ip link set lo up\nhostname vm\nulimit -n 65536\n\
          export SKEP_BIN=/usr/bin/skep SKEP_TEST_SLOW=8 {PREPARED}=/images RUST_BACKTRACE=0\n\
          result=0\n. /tests/$machine.sh\n\
