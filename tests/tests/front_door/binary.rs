@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use skep_tests::program::run;
-use skep_tests::skep;
+use skep_tests::{Lab, skep};
 
 const PT_DYNAMIC: u32 = 2;
 const PT_INTERP: u32 = 3;
@@ -48,6 +48,17 @@ fn says_its_version_with_an_empty_environment() {
     let mut command = Command::new(skep::binary().unwrap());
     let said = run(command.arg("--version").env_clear().env("PATH", "")).unwrap().ok();
     assert!(said.contains(env!("CARGO_PKG_VERSION")), "{said}");
+}
+
+/// Before Linux 5.6 it keeps who opens it waiting while the kernel counts little entropy, on a quiet virtual machine for minutes.
+#[test]
+fn makes_an_id_without_a_device_for_chance() {
+    let lab = Lab::shared(1);
+    let mut strace = Command::new("/usr/bin/strace");
+    strace.args(["-f", "-e", "trace=open,openat"]);
+    let made = run(&mut lab.node(1).command_by(strace, &["volume", "create"])).unwrap();
+    assert!(made.stderr.contains("/volumes") && !made.stderr.contains("/dev/random"), "{made}");
+    lab.node(1).skep(&["volume", "rm", &made.ok()]).ok();
 }
 
 /// Whether an SPDX expression can be met with these licences. A slash is how OR was written before SPDX.
