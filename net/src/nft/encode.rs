@@ -5,7 +5,7 @@
 
 use skep_common::PortProtocol;
 
-use super::ruleset::{Base, Chain, Data, Expression, Key, Map, Rule, TimeOut, Value, Verdict, words};
+use super::ruleset::{Base, Chain, Data, Expression, Key, Map, Rule, TimeOut, Value, Verdict, port_word};
 use crate::model::{Family, Layer};
 use crate::netlink::Message;
 use crate::netlink::wire::{Attribute, Attributes};
@@ -274,6 +274,7 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
         Data::Ipv6Address => Some((8, 16)),
         Data::AddressAndPort => Some((7 << 6 | 13, 8)),
         Data::Ipv6AddressAndPort => Some((8 << 6 | 13, 20)),
+        Data::Port => Some((13, 2)),
         Data::Mark => Some((19, 4)),
         Data::Verdict => Some((NFT_DATA_VERDICT_TYPE, 0)),
     };
@@ -379,6 +380,7 @@ fn name(expression: &Expression) -> &'static str {
         Expression::InSet { .. }
         | Expression::NotInSet { .. }
         | Expression::InMap { .. }
+        | Expression::PortInMap { .. }
         | Expression::VerdictMap { .. } => "lookup",
         Expression::Dnat { .. } | Expression::Snat { .. } => "nat",
         Expression::Masquerade => "masq",
@@ -453,8 +455,9 @@ fn put(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.u32_be(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
         }
         Expression::InMap { map } => put_lookup(data, map, Some(FIRST_WORD), maps),
+        Expression::PortInMap { map } => put_lookup(data, map, Some(FIRST_WORD + port_word(Family::Ipv6)), maps),
         Expression::VerdictMap { map } => put_lookup(data, map, Some(0), maps),
-        Expression::Dnat { family, port } => put_nat(data, 1, *family, port.then(|| words(*family))),
+        Expression::Dnat { family, port } => put_nat(data, 1, *family, port.then(|| port_word(*family))),
         Expression::Snat { family } => {
             put_nat(data, 0, *family, None);
             // Clients that begin at the same time would otherwise be given the same port, and one of them waits a second.

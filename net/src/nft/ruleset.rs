@@ -3,9 +3,9 @@
 //! Made by plan, compared by diff through its digest, encoded by `encode`. There is one for each family: kernels below
 //! 5.2 do no NAT in `inet` tables.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 use skep_common::PortProtocol;
@@ -74,9 +74,11 @@ pub(crate) enum Data {
     Address,
     Ipv6Address,
     AddressAndPort,
+    /// Too long for older kernels: see [`Ruleset::with_ports_apart`].
     Ipv6AddressAndPort,
     Mark,
     Verdict,
+    Port,
 }
 
 /// A named set or map.
@@ -157,7 +159,7 @@ pub(crate) enum Expression {
     InMap { map: String },
     /// Takes the map's verdict, if there is one.
     VerdictMap { map: String },
-    /// Destination NAT to the address in word 0 on, and the port in the word behind it if `port`.
+    /// Destination NAT to the address in word 0 on, and the port in [`port_word`] if `port`.
     Dnat { family: Family, port: bool },
     /// Source NAT to the address in word 0 on.
     Snat { family: Family },
@@ -165,6 +167,8 @@ pub(crate) enum Expression {
     Masquerade,
     /// Ends the rule with a verdict.
     Verdict(Verdict),
+    /// Loads the map's value for word 0 on as the port that goes with an IPv6 address, or ends the rule.
+    PortInMap { map: String },
 }
 
 /// `NFT_META_MARK` and its kin, linux/netfilter/nf_tables.h.
@@ -199,6 +203,7 @@ impl Expression {
             Self::InSet { set: name }
             | Self::NotInSet { set: name }
             | Self::InMap { map: name }
+            | Self::PortInMap { map: name }
             | Self::VerdictMap { map: name } => Some(name),
             _ => None,
         }
@@ -229,6 +234,19 @@ impl Map {
     /// Whether it belongs to a single rule: its name, ours alone, begins with two underscores.
     pub(crate) fn is_anonymous(&self) -> bool {
         self.name.starts_with("__")
+    }
+
+    /// Leaves it the addresses of its values, and returns a map of their ports.
+    fn take_ports(&mut self) -> Self {
+        let mut ports = Self::new(format!("{}-to", self.name), &self.key, Data::Port);
+        self.data = Data::Ipv6Address;
+        for (key, value) in &mut self.elements {
+            if let Value::Octets(octets) = value {
+                let port = octets.drain(size_of::<Ipv6Addr>()..).take(size_of::<u16>()).collect();
+                ports.elements.push((key.clone(), Value::Octets(port)));
+            }
+        }
+        ports
     }
 }
 
@@ -276,6 +294,22 @@ impl Ruleset {
             chain.rules.retain(|rule| !rule.iter().any(|expression| expression.time_out().is_some()));
         }
         other
+    }
+
+    /// The same with two maps for each one of IPv6 addresses and ports. The kernels of RHEL 8 take no value of more than 16 octets
+    /// (`nft_add_set_elem` in net/netfilter/nf_tables_api.c).
+    pub(crate) fn with_ports_apart(mut self) -> Self {
+        let long = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
+        let ports: BTreeMap<String, Map> = long.map(|map| (map.name.clone(), map.take_ports())).collect();
+        let look_up_both = |expression: Expression| {
+            let ports = expression.looked_up().and_then(|name| ports.get(name));
+            ports.map(|ports| Expression::PortInMap { map: ports.name.clone() }).into_iter().chain([expression])
+        };
+        for rule in self.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
+            *rule = rule.drain(..).flat_map(look_up_both).collect();
+        }
+        self.maps.extend(ports.into_values());
+        self
     }
 
     /// How many rules it has.
@@ -560,12 +594,20 @@ pub(crate) fn snat(address: IpAddr) -> Rule {
     vec![Expression::Immediate { word: 0, value: octets(address) }, Expression::Snat { family }]
 }
 
+/// Where destination NAT finds its port: behind an address of IPv4, and behind any key by which one of IPv6 is looked up.
+pub(super) fn port_word(family: Family) -> u32 {
+    match family {
+        Family::Ipv4 => words(family),
+        Family::Ipv6 => 2 * words(family),
+    }
+}
+
 /// Destination NAT to an address and a port.
 pub(crate) fn dnat(address: IpAddr, port: u16) -> Rule {
     let family = Family::of(address);
     vec![
         Expression::Immediate { word: 0, value: octets(address) },
-        Expression::Immediate { word: words(family), value: port.to_be_bytes().to_vec() },
+        Expression::Immediate { word: port_word(family), value: port.to_be_bytes().to_vec() },
         Expression::Dnat { family, port: true },
     ]
 }

@@ -61,7 +61,7 @@ fn seal(intent: &NodeIntent) -> Vec<Chain> {
 /// The host's table for IPv6; none when nothing is on any local network that has it.
 pub(crate) fn host_firewall_ipv6(state: &State) -> Option<Firewall> {
     let networks: Vec<&NetworkDefinition> = state.bridged().filter(|network| network.ipv6.is_some()).collect();
-    (!networks.is_empty()).then(|| Firewall::new(for_bridges(state, &networks, Family::Ipv6)))
+    (!networks.is_empty()).then(|| Firewall::new(for_bridges(state, &networks, Family::Ipv6).with_ports_apart()))
 }
 
 /// Ports in and addresses out, for networks of this machine.

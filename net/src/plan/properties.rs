@@ -22,6 +22,7 @@ use crate::intent::{
 };
 use crate::ipv6::Ipv6Pool;
 use crate::model::{Family, Route};
+use crate::nft::Data;
 use crate::node::Excerpt;
 use crate::results::Backend;
 use crate::state::{self, Kernel, NodeRecord, SandboxRecord, State, Treatment};
@@ -218,6 +219,9 @@ fn contradictions(plan: &Plan) -> Vec<String> {
         held.sort();
         held.dedup();
         check(held.len() == space.addresses.len(), "an address is there twice".to_owned());
+        for map in space.firewall_ipv6.iter().flat_map(|table| &table.ruleset).flat_map(|ruleset| &ruleset.maps) {
+            check(map.data != Data::Ipv6AddressAndPort, format!("the values of {} are too long for RHEL 8", map.name));
+        }
         for family in Family::ALL {
             let is_way_out =
                 |route: &&Route| route.destination.prefix_len() == 0 && Family::of(route.destination.addr()) == family;
