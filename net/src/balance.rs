@@ -71,8 +71,8 @@ pub(crate) struct Balancing {
     /// The networks of clients that appear to come from `own`; `None`: all do.
     pub(crate) masked: Option<Vec<IpNet>>,
     pub(crate) services: Vec<Virtual>,
-    /// Whether this kernel's IPVS can be told to see who takes a port again as somebody new.
-    pub(crate) forgets_on_reuse: bool,
+    /// Whether this kernel's IPVS keeps a client waiting who takes a port again.
+    pub(crate) delays_reuse: bool,
 }
 
 /// A virtual service.
@@ -129,13 +129,19 @@ const TO_MARKS: Entries = Entries { addresses: "marked-addresses", ports: "marke
 
 /// Marks packets for IPVS, and has the others balanced as [`NftablesBalancer`] does: UDP, whose senders IPVS leads to their backend
 /// until that is gone; services with a time-out, as it has one for all; and those that keep a client at his backend, for whom it would
-/// choose another than nodes without it. Both know all services, so that connections outlast a service's move from one to the other.
+/// choose another than nodes without it. Where it delays clients, it gets only what rules cannot do. Both know all services,
+/// so that connections outlast a service's move from one to the other.
 struct IpvsBalancer;
 
 impl LoadBalancer for IpvsBalancer {
     fn arrange(&self, balancing: &Balancing, space: &mut Space) {
         let mark = |service: &Virtual| Value::Octets(service.mark.to_ne_bytes().to_vec());
-        let is_marked = |service: &Virtual| service.idle_seconds.is_none() && service.balance != Balance::Source;
+        let is_marked = |service: &Virtual| match service.balance {
+            _ if service.idle_seconds.is_some() => false,
+            Balance::Source => false,
+            Balance::RoundRobin => !balancing.delays_reuse,
+            Balance::LeastConnections => true,
+        };
         // Only a connection's first packet meets the rules of NAT, and it still has its mark then.
         let mut ruleset = translating(balancing, Notation::Ipv4, Some(ruleset::marked));
         ruleset.maps.extend(entries(balancing, TO_MARKS, Notation::Ipv4, Data::Mark, mark, is_marked));
@@ -147,13 +153,10 @@ impl LoadBalancer for IpvsBalancer {
         space.services = balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
         let balance = |service: &Virtual| if is_marked(service) { service.balance } else { Balance::RoundRobin };
         space.balances = balancing.services.iter().map(|service| (service.mark, balance(service))).collect();
-        for name in ["conntrack", "expire_nodest_conn", "expire_quiescent_template"] {
+        // Without `conn_reuse_mode`, who takes a port again goes where he went before, also to a backend that is to get nobody.
+        for name in ["conntrack", "conn_reuse_mode", "expire_nodest_conn", "expire_quiescent_template"] {
             space.sysctls.insert(format!("net/ipv4/vs/{name}"), "1".to_owned());
         }
-        // A client that takes a port again is a new connection, for which a backend is chosen. Kernels that track connections
-        // of IPVS drop its first packet then, before 5.9.
-        let reuse = if balancing.forgets_on_reuse { "1" } else { "0" };
-        space.sysctls.insert("net/ipv4/vs/conn_reuse_mode".to_owned(), reuse.to_owned());
     }
 }
 
@@ -332,7 +335,7 @@ pub(crate) mod tests {
             entry: None,
             masked: None,
             services: services.collect(),
-            forgets_on_reuse: true,
+            delays_reuse: false,
         };
         let mut space = Space::default();
         NftablesBalancer.arrange(&balancing, &mut space);

@@ -157,8 +157,8 @@ pub(crate) struct Kernel {
     pub(crate) ipv6: Treatment,
     /// Whether it has IPv6 at all.
     pub(crate) has_ipv6: bool,
-    /// Whether IPVS sees who takes a port again as somebody new, and loses nothing by it: from Linux 5.9 on.
-    pub(crate) forgets_on_reuse: bool,
+    /// Whether IPVS drops the first packet of a client who takes a port again, so that he waits a second.
+    pub(crate) delays_reuse: bool,
     /// Whether there can be rules for what comes in at bridges' ports.
     pub(crate) guards_bridges: bool,
     /// Whether the connections of a service can have a time-out of their own.
@@ -180,18 +180,20 @@ impl Kernel {
                 false => Treatment::default(),
             },
             has_ipv6: sysctl::has_ipv6(),
-            forgets_on_reuse: release().is_some_and(|release| release >= (5, 9)),
+            delays_reuse: nix::sys::utsname::uname()
+                .is_ok_and(|names| delays_reuse(&names.release().to_string_lossy())),
             guards_bridges: !paths.unguarded().exists(),
             times_services: !paths.untimed().exists(),
         }
     }
 }
 
-/// The first two numbers of the kernel's release.
-fn release() -> Option<(u32, u32)> {
-    let names = nix::sys::utsname::uname().ok()?;
-    let mut numbers = names.release().to_str()?.split(|c: char| !c.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+/// That ended with Linux 5.9 ("ipvs: allow connection reuse for unconfirmed conntrack"), and with RHEL 8.5.
+fn delays_reuse(release: &str) -> bool {
+    let numbers: Vec<u32> = release.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
+    let mended: &[u32] =
+        if release.starts_with("4.18.0-") && release.contains(".el8") { &[4, 18, 0, 348] } else { &[5, 9] };
+    numbers.as_slice() < mended
 }
 
 /// All records.
@@ -315,5 +317,13 @@ mod tests {
         formats::read::<NetworkDefinition>(include_str!("../tests/formats/network.json"));
         formats::read::<SandboxRecord>(include_str!("../tests/formats/sandbox.json"));
         formats::read::<NodeRecord>(include_str!("../tests/formats/node.json"));
+    }
+
+    #[test]
+    fn kernels_that_delay_a_port_that_is_taken_again_are_known_by_their_release() {
+        let old = ["4.18.0-305.25.1.el8_4.x86_64", "4.19.0-5-amd64", "5.4.17-2011.el8uek.x86_64", ""];
+        assert_eq!(old.map(super::delays_reuse), [true; 4]);
+        let new = ["4.18.0-348.el8.x86_64", "4.18.0-553.66.1.el8_10.x86_64", "5.10.0-30-cloud-amd64", "6.1.0+"];
+        assert_eq!(new.map(super::delays_reuse), [false; 4]);
     }
 }

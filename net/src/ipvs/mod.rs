@@ -55,7 +55,7 @@ const IP_VS_CONN_F_MASQ: u32 = 0;
 pub(crate) type Services = BTreeMap<u32, BTreeMap<Ipv4Addr, u32>>;
 
 /// The number of the kernel's IPVS family; `None` when it has none. Asking loads its module where
-/// the kernel can load modules.
+/// the kernel knows it by that name, as that of CentOS 8 does not.
 pub(crate) fn family(socket: &NetlinkSocket) -> io::Result<Option<u16>> {
     let mut request = Message::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 2, 0, 0]);
     request.string(CTRL_ATTR_FAMILY_NAME, IPVS_NAME);

@@ -15,7 +15,7 @@ use crate::net::Net;
 use crate::netlink::route;
 use crate::results::Backend;
 use crate::state::{self, NodeRecord, State};
-use crate::{ipam, names};
+use crate::{ipam, names, sysctl};
 
 /// MTU taken for the underlay when no link holds the data-path address, in octets.
 const USUAL_MTU: u32 = 1500;
@@ -57,8 +57,9 @@ impl Net {
             return known;
         }
         match linux.ipvs_family() {
-            Ok(Some(_)) => Backend::Ipvs,
-            Ok(None) => Backend::Nftables,
+            // Without that (CONFIG_IP_VS_NFCT) no rule translates what IPVS passes on, and answers miss the balancer.
+            Ok(Some(_)) if sysctl::read("net/ipv4/vs/conntrack").is_ok() => Backend::Ipvs,
+            Ok(_) => Backend::Nftables,
             Err(failure) => {
                 tracing::warn!(%failure, "asking the kernel for IPVS");
                 Backend::Nftables

@@ -250,7 +250,7 @@ fn balancing(
         entry: network.ingress.then(|| MESH_ENTRY.to_owned()),
         masked: masked_sources(state, network),
         services,
-        forgets_on_reuse: state.kernel.forgets_on_reuse,
+        delays_reuse: state.kernel.delays_reuse,
     }
 }
 

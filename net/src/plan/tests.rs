@@ -207,7 +207,7 @@ fn ipvs_gives_a_draining_backend_no_weight() {
     let space = &plan.places[&Place::Named("lb_app000000".to_owned())];
     let weights: Vec<u32> = space.services[&0x100].values().copied().collect();
     assert_eq!(weights, [1, 1, 0]);
-    assert_eq!(space.sysctls["net/ipv4/vs/conn_reuse_mode"], "0");
+    assert_eq!(space.sysctls["net/ipv4/vs/conn_reuse_mode"], "1");
     assert!(space.addresses.contains(&("eth0".to_owned(), "10.0.1.9/32".parse().unwrap())));
 }
 
@@ -378,7 +378,9 @@ fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
         // As if the kernel had refused one.
         let untimed = balancer(&state);
         assert_eq!((time_outs(&untimed.firewall), is_for_ipvs(&untimed.firewall)), (0, backend == Backend::Ipvs));
-        state.kernel.times_services = true;
+        state.kernel.delays_reuse = true;
+        assert!(!is_for_ipvs(&balancer(&state).firewall));
+        (state.kernel.delays_reuse, state.kernel.times_services) = (false, true);
         let timed = balancer(&state);
         assert_eq!((time_outs(&timed.firewall), is_for_ipvs(&timed.firewall)), (2, false));
         assert_eq!(choices(timed.firewall), [[10, 0, 1, 4], [10, 0, 1, 5]]);

@@ -8,7 +8,7 @@ use skep_net::{PublishedPort, in_namespace};
 use socket2::{Domain, Socket, Type};
 
 use super::common::{ask_patiently, on_a_host};
-use super::{INGRESS, TASKS, Task, apply, intent, leave_quietly, network, running, serve};
+use super::{APP, INGRESS, TASKS, Task, app, apply, connect, intent, leave_quietly, network, running, serve};
 
 /// Long enough for a packet that is lost to be sent again, several times.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -16,7 +16,14 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// For so long backends are changed as fast as the nodes can apply that.
 const CHURN: Duration = Duration::from_secs(8);
 
-fn ask_from(port: u16, target: SocketAddr) -> io::Result<String> {
+/// Asks as soon as the client's own end of his last connection from that port is gone.
+fn ask_from(port: u16, target: SocketAddr) -> String {
+    let is_too_soon = |error: &io::Error| error.kind() == ErrorKind::AddrNotAvailable;
+    let mut answers = std::iter::repeat_with(|| try_from(port, target));
+    answers.find(|answer| !answer.as_ref().is_err_and(is_too_soon)).unwrap().unwrap()
+}
+
+fn try_from(port: u16, target: SocketAddr) -> io::Result<String> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
@@ -40,17 +47,27 @@ fn who_comes_another_way_than_the_last_with_his_port_is_answered() {
         // The socket gives way at once to numbers that are greater than its own: in one direction they are not.
         for port in 5000..5004 {
             for node in nodes.iter().cycle().take(3) {
-                let mut answers = std::iter::repeat_with(|| ask_from(port, (node.address, 8080).into()));
-                assert_eq!(answers.find(|answer| !is_too_soon(answer)).unwrap().unwrap(), "web1 192.0.2.1");
+                assert_eq!(ask_from(port, (node.address, 8080).into()), "web1 192.0.2.1");
             }
         }
         leave_quietly(&nodes);
     });
 }
 
-/// Whether the client's own end of his last connection was still there.
-fn is_too_soon(answer: &io::Result<String>) -> bool {
-    answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+/// Balancers remember a connection for minutes after its end, in which a busy client comes round all of his ports.
+#[test]
+fn who_takes_his_port_again_is_not_led_to_a_task_that_drains() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let client = connect(&nodes[1], 3, &[(APP, app(10))]);
+        let _servers = serve(&tasks);
+        for (serving, name) in [(0, "web1"), (1, "web2")] {
+            apply(&nodes, &TASKS.map(|task| Task { serving: task.node == serving, ..task }));
+            let answer = in_namespace(&client.namespace, || ask_from(5000, (app(2), 80).into())).unwrap();
+            assert!(answer.starts_with(name), "{answer}");
+        }
+        leave_quietly(&nodes);
+    });
 }
 
 #[test]
