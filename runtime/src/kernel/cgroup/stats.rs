@@ -144,15 +144,15 @@ impl Paths {
             let text = self.controller("io").and_then(|at| fs::read_to_string(at.join("io.stat")).ok());
             return unified_blocks(&text.unwrap_or_default());
         }
+        // BFQ counts only on the disks that it schedules, and has its file wherever it is loaded.
         let files = [
-            "blkio.bfq.io_service_bytes_recursive",
             "blkio.throttle.io_service_bytes_recursive",
             "blkio.throttle.io_service_bytes",
+            "blkio.bfq.io_service_bytes_recursive",
         ];
-        let text = self
-            .controller("blkio")
-            .and_then(|directory| files.iter().find_map(|file| fs::read_to_string(directory.join(file)).ok()));
-        legacy_blocks(&text.unwrap_or_default())
+        let Some(directory) = self.controller("blkio") else { return Vec::new() };
+        let texts = files.iter().filter_map(|file| fs::read_to_string(directory.join(file)).ok());
+        texts.map(|text| legacy_blocks(&text)).find(|blocks| !blocks.is_empty()).unwrap_or_default()
     }
 
     /// How many processes of the container were killed because memory ran out.
