@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::ids::MacAddress;
 use crate::intent::Balance;
-use crate::model::{Layer, Link, LinkKind, Place, Plan, Route, Sealing, Space, WayBack};
+use crate::model::{Family, Layer, Link, LinkKind, Place, Plan, Route, Sealing, Space, WayBack};
 use crate::nft::Ruleset;
 
 /// One step.
@@ -349,7 +349,9 @@ fn remove_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
 }
 
 /// Rules of a namespace whose links stay: they may lead traffic away from what goes, and wait for nothing that comes.
+/// What they leave to IPVS has to be known there, or clients are refused whom rules have served until now.
 fn replace_rules(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+    set_services(place, old, new, |mark| service_comes_first(old, new, mark), ops);
     set_firewalls(place, old, new, |layer| rules_come_first(old, new, layer), ops);
 }
 
@@ -367,6 +369,10 @@ fn set_firewalls(place: &Place, old: &Space, new: &Space, chosen: impl Fn(Layer)
 
 fn rules_come_first(old: &Space, new: &Space, layer: Layer) -> bool {
     old.table(layer).is_some() && new.links.keys().all(|link| survives(link, old, new))
+}
+
+fn service_comes_first(old: &Space, new: &Space, mark: u32) -> bool {
+    !old.services.contains_key(&mark) && rules_come_first(old, new, Family::Ipv4.into())
 }
 
 /// Removes the backends that go, and lets those that drain end what they have.
@@ -404,7 +410,8 @@ fn set_defaults(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
     if let Some(sealing) = new.sealing.clone().filter(|sealing| !sealing.is_met_by(&before)) {
         ops.push(Op::SetSealing { place: place.clone(), sealing, before });
     }
-    let differs = |name: &str, value: &String| link_of(name, new).is_none() && old.sysctls.get(name) != Some(value);
+    let is_early = |name: &str| link_of(name, new).is_none() && !comes_with_rules(name);
+    let differs = |name: &str, value: &String| is_early(name) && old.sysctls.get(name) != Some(value);
     set_sysctls(place, new, differs, ops);
 }
 
@@ -414,6 +421,11 @@ fn set_sysctls(place: &Place, new: &Space, differs: impl Fn(&str, &String) -> bo
     if !values.is_empty() {
         ops.push(Op::SetSysctls { place: place.clone(), values });
     }
+}
+
+/// Whether a setting may be missing until the first rules have had the kernel load its module.
+fn comes_with_rules(sysctl: &str) -> bool {
+    sysctl.starts_with("net/netfilter/")
 }
 
 /// The link whose setting this is.
@@ -472,6 +484,7 @@ fn add_content(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
         }
     }
     set_firewalls(place, old, new, |layer| !rules_come_first(old, new, layer), ops);
+    set_sysctls(place, new, |name, value| comes_with_rules(name) && old.sysctls.get(name) != Some(value), ops);
 }
 
 fn add_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
@@ -493,7 +506,13 @@ fn add_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
             ops.push(Op::AddWayBack { place: at(), way: way.clone() });
         }
     }
-    for (mark, backends) in &new.services {
+    set_services(place, old, new, |mark| !service_comes_first(old, new, mark), ops);
+}
+
+/// Brings the chosen virtual services to their backends.
+fn set_services(place: &Place, old: &Space, new: &Space, chosen: impl Fn(u32) -> bool, ops: &mut Vec<Op>) {
+    let at = || place.clone();
+    for (mark, backends) in new.services.iter().filter(|(mark, _)| chosen(**mark)) {
         let before = old.services.get(mark);
         if before.is_none() {
             ops.push(Op::AddService { place: at(), mark: *mark });

@@ -13,6 +13,22 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType, ipproto};
 use skep_tests::namespace::Namespace;
 use skep_tests::{Lab, Node, program, swarm, wait_until};
 
+/// As on a machine that is newly installed, and has no firewall.
+#[test]
+fn a_first_swarm_needs_no_module_to_be_loaded() {
+    program::tool(&["modprobe", "-r", "ip_vs_rr", "nft_chain_nat", "nft_numgen", "vxlan"]).unwrap();
+    let mut lab = Lab::new(1).unwrap();
+    assert!(!fs::exists("/sys/module/nf_conntrack").unwrap());
+    // To ask for IPVS may load all that it needs.
+    lab.nodes[0].environment.push(("SKEP_LOAD_BALANCER".to_owned(), "nftables".to_owned()));
+    swarm::init(lab.node(1));
+    lab.node(1).skep(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "nginx"]).ok();
+    swarm::wait_mesh(&lab, 8080, "Welcome to nginx!");
+    program::tool(&["modprobe", "ip_vs"]).unwrap();
+    let log = fs::read_to_string(lab.node(1).root.join("agent.log")).unwrap();
+    assert!(!log.contains("could not be made"), "{log}");
+}
+
 #[test]
 fn a_ipvs_is_chosen_where_the_kernel_has_it() {
     let lab = Lab::new(1).unwrap();
@@ -54,10 +70,16 @@ fn a_ipvs_is_chosen_where_the_kernel_has_it() {
 }
 
 #[test]
-fn b_cgroup_v2_limits_and_an_oom_kill() {
+fn b_cgroups_count_and_limit() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    assert!(node.skep(&["info"]).ok().contains("Cgroup Version: 2"));
+    let version = if fs::exists("/sys/fs/cgroup/cgroup.controllers").unwrap() { 2 } else { 1 };
+    assert!(node.skep(&["info"]).ok().contains(&format!("Cgroup Version: {version}")));
+    node.skep(&["run", "-d", "--name", "writes", "busybox", "sleep", "1000"]).ok();
+    node.skep(&["exec", "writes", "dd", "if=/dev/zero", "of=/file", "bs=1M", "count=5", "conv=fsync"]).ok();
+    let blocks = node.skep(&["stats", "--no-stream", "--format", "{{.BlockIO}}", "writes"]).ok();
+    assert!(blocks.ends_with("MB"), "{blocks}");
+    node.skep(&["rm", "-f", "writes"]).ok();
     let eat = "head -c 200m /dev/zero | tail -c 150m | wc -c";
     node.skep(&["run", "--name", "hungry", "-m", "32m", "busybox", "sh", "-c", eat]);
     let state = node.skep(&["inspect", "--format", "{{.State.OOMKilled}}", "hungry"]).ok();

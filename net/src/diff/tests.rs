@@ -385,6 +385,19 @@ fn who_takes_over_a_service_comes_before_who_served_it_goes() {
     }
 }
 
+#[test]
+fn ipvs_knows_a_service_before_rules_leave_it_its_clients() {
+    let place = Place::Named("a".to_owned());
+    let mut before = Plan::default();
+    before.space(&place).firewall = Some(Firewall::new(Ruleset::default()));
+    let mut after = before.clone();
+    let chains = vec![Chain::plain("mark".to_owned(), Vec::new())];
+    after.space(&place).firewall = Some(Firewall::new(Ruleset { chains, ..Ruleset::default() }));
+    after.space(&place).services.insert(1, [(Ipv4Addr::LOCALHOST, 1)].into());
+    let ops = diff(&before, &after);
+    assert!(matches!(ops[..], [Op::AddService { .. }, Op::SetBackend { .. }, Op::SetFirewall { .. }]), "{ops:?}");
+}
+
 /// Fails at the operations of this number, and counts.
 struct Failing {
     at: Vec<usize>,
