@@ -15,8 +15,9 @@ use crate::nft::{Chain, Data, E, Key, Map};
 use crate::ports;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
-/// Leads to the chains of ports that have tasks here.
-pub(super) const NEAR: &str = "near";
+/// Leads to the chains of ports that have tasks here. Shims of earlier releases write a table in which these ports are in no other
+/// map, and call it `near`: a change by element has to fail there.
+pub(super) const NEAR: &str = "near-ports";
 
 /// A service with tasks here.
 pub(super) struct Near<'a> {
