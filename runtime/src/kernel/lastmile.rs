@@ -275,14 +275,6 @@ pub(crate) fn prepare(
     if let Some(confinement) = &plan.confinement {
         confinement.enter().map_err(|error| setup_error("cannot confine the program", error))?;
     }
-    if plan.forgets_starter {
-        inherited::forget()?;
-    }
-    for Limit { name, resource, soft, hard } in &plan.limits {
-        setrlimit(*resource, *soft, *hard).map_err(|error| {
-            setup_error(&format!("error setting rlimit {}", capitalised(name)), io::Error::from(error))
-        })?;
-    }
     if let Some(terminal) = terminal {
         attach(&terminal).map_err(|error| setup_error("cannot set up the terminal", error))?;
     }
@@ -295,6 +287,15 @@ pub(crate) fn prepare(
     sys::close_all_but(&kept)
         .and_then(|()| plan.own_files().try_for_each(|file| sys::dup_onto(file, file.as_raw_fd())))
         .map_err(|error| setup_error("cannot close the caller's files", error))?;
+    // Only now: without close_range(2) it takes one more descriptor to close the others, which may be more than the limit allows.
+    if plan.forgets_starter {
+        inherited::forget()?;
+    }
+    for Limit { name, resource, soft, hard } in &plan.limits {
+        setrlimit(*resource, *soft, *hard).map_err(|error| {
+            setup_error(&format!("error setting rlimit {}", capitalised(name)), io::Error::from(error))
+        })?;
+    }
     own_standard_streams(identity.uid);
     umask(Mode::from_bits_truncate(plan.umask));
     enter(&plan.working_directory)?;

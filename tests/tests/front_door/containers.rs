@@ -711,6 +711,8 @@ fn start_and_exec_under_an_emulated_4_18_kernel() {
     };
     old(&["pull", "busybox"]).ok();
     assert_eq!(old(&["run", "--rm", "busybox", "echo", "hello"]).ok(), "hello");
+    // Its shim holds more sockets than the container may have files.
+    old(&["run", "--rm", "-p", "10000-11100:10000-11100/udp", "busybox", "true"]).ok();
     assert!(old(&["run", "--rm", "--init", "busybox", "ps"]).ok().contains("/sbin/docker-init -- ps"));
     old(&["run", "-d", "--name", "old", "-m", "64m", "--read-only", "-v", "vol:/vol", "busybox", "sleep", "1000"]).ok();
     let inside = status(&old(&["exec", "old", "cat", "/proc/self/status"]).ok());
