@@ -144,10 +144,18 @@ fn mount_source(root: &Root, wanted: &Mount) -> Result<()> {
     let target = walk_target(root, &wanted.target, missing)?;
     let mut flags = MsFlags::MS_BIND;
     flags.set(MsFlags::MS_REC, *recursive);
+    // The table of mounts knows no names of descriptors. It goes on to list those that get covered, before the new ones.
+    let place = std::fs::read_link(descriptor_path(&target));
+    let place = place.map_err(|source| file_error("resolve", Path::new(&wanted.target), source))?;
+    let reaches_below = wanted.read_only && *recursive && !writable_below;
+    let below = || if reaches_below { mounts_below(&place.to_string_lossy()) } else { Vec::new() };
+    let covered = below().len();
     bind(Path::new(&descriptor_path(&source)), &descriptor_path(&target), flags)?;
     if wanted.read_only {
         let mounted = walk_target(root, &wanted.target, Missing::Fail)?;
-        remount(&descriptor_path(&mounted), MsFlags::MS_RDONLY, *recursive && !writable_below)?;
+        for path in std::iter::once(descriptor_path(&mounted)).chain(below().into_iter().skip(covered)) {
+            remount(&path, MsFlags::MS_RDONLY, false)?;
+        }
     }
     Ok(())
 }

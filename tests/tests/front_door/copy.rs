@@ -1,10 +1,10 @@
 //! Files into and out of containers.
 
 use std::fs;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use skep_tests::Lab;
 use skep_tests::swarm::{self, wait_running};
+use skep_tests::{Lab, program};
 
 #[test]
 fn files_go_into_containers_and_come_back() {
@@ -99,4 +99,22 @@ fn files_go_into_tasks_on_other_nodes_and_come_back() {
     ] {
         one.skep(&["service", "cp", from, to]).fails_saying(1, &[said]);
     }
+}
+
+#[test]
+fn what_is_mounted_below_a_read_only_directory_takes_no_file() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let lent = lab.directory().join("lent");
+    let below = lent.join("deep/below");
+    fs::create_dir_all(&below).unwrap();
+    let (closed, open) = (format!("{}:/lent:ro", lent.display()), format!("{}:/open", lent.display()));
+    node.skep(&["create", "--name", "reads", "-v", &closed, "-v", &open, "-v", "cover:/open/deep:ro", "busybox"]).ok();
+    let copy_to = |place: &str| {
+        let mut machine = Command::new("/usr/bin/unshare");
+        machine.args(["--mount", "/bin/sh", "-c", "/bin/mount -t tmpfs below \"$0\" && exec \"$@\""]).arg(&below);
+        program::run(&mut node.command_by(machine, &["cp", "/etc/passwd", place])).unwrap()
+    };
+    copy_to("reads:/lent/deep/below/").fails_saying(1, &["ead-only"]);
+    copy_to("reads:/open/").ok();
 }
