@@ -318,6 +318,10 @@ fn what_the_swarm_has_forgotten_of_a_container_is_lent_again() {
     };
     run(two, "keeps", "10.83.0.100").ok();
     run(two, "loses", "10.83.0.101").ok();
+    two.skep(&["network", "create", "--config-only", "--subnet", "10.84.0.0/24", "settings"]).ok();
+    let own = ["network", "create", "-d", "bridge", "--scope", "swarm", "--config-from", "settings", "--attachable"];
+    one.skep(&[&own[..], &["own"]].concat()).ok();
+    two.skep(&["run", "-d", "--name", "holds", "--network", "own", "busybox", "sleep", "1000"]).ok();
     two.skep(&["swarm", "leave"]).ok();
     wait_until(Duration::from_secs(30), "an address to be free", || {
         let said = run(one, "asks", "10.83.0.101");
@@ -336,8 +340,13 @@ fn what_the_swarm_has_forgotten_of_a_container_is_lent_again() {
             (said.code == 0).then_some(()).ok_or(said.to_string())
         });
     }
+    // The agent tells of one container after the other: once the second is known, so is the first.
+    two.skep(&["rename", "holds", "held"]).ok();
+    two.skep(&["rename", "keeps", "kept"]).ok();
+    wait_names(one, "asks", "kept", 1);
+    one.skep(&["network", "rm", "own"]).fails_saying(1, &["in use by container"]);
     one.skep(&["rm", "-f", "asks"]).ok();
-    two.skep(&["rm", "-f", "keeps", "loses"]).ok();
+    two.skep(&["rm", "-f", "kept", "loses", "held"]).ok();
 }
 
 #[test]

@@ -45,7 +45,8 @@ enum Fate {
     /// It is so.
     There(News),
     /// It has this address, of which its node is told no more: the swarm was restored, or the node has joined anew.
-    Forgotten(UpdateAttachmentRequest, Ipv4Addr),
+    /// Without an address, nothing here shows whether the swarm knows of it: it is taken not to.
+    Forgotten(UpdateAttachmentRequest, Option<Ipv4Addr>),
 }
 
 /// What the swarm has to know, and when the address was lent: of one that is lent anew it knows nothing.
@@ -139,7 +140,12 @@ async fn look(
 }
 
 /// Asks for a container's address again. Where somebody else has it by now, the container gets another.
-async fn lend_again(engine: &Engine, runtime: &Runtime, news: UpdateAttachmentRequest, had: Ipv4Addr) -> Result<()> {
+async fn lend_again(
+    engine: &Engine,
+    runtime: &Runtime,
+    news: UpdateAttachmentRequest,
+    had: Option<Ipv4Addr>,
+) -> Result<()> {
     let (client, container, network) = (engine.agent().await?, news.container_id.clone(), news.network_id.clone());
     let request = |address: String| CreateAttachmentRequest {
         network_ref: network.clone(),
@@ -148,6 +154,10 @@ async fn lend_again(engine: &Engine, runtime: &Runtime, news: UpdateAttachmentRe
         container_name: news.container_name.clone(),
         aliases: news.aliases.clone(),
         address,
+    };
+    let Some(had) = had else {
+        client.create_attachment(request(String::new())).await?;
+        return Ok(client.update_attachment(news).await.map(drop)?);
     };
     let answer = match client.create_attachment(request(had.to_string())).await {
         Err(error) if error.kind() == ErrorKind::Conflict => {
@@ -206,8 +216,9 @@ fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Leas
                             .and_then(|id| runtime.net().is_lent(&id, *address, short_id(container)))
                             .unwrap_or(true)
                     };
-                    match endpoint.address.filter(|address| endpoint.overlay && !is_lent(address)) {
-                        Some(address) => Fate::Forgotten(news, address),
+                    match endpoint.address.filter(|address| !is_lent(address)) {
+                        _ if !endpoint.overlay => Fate::Forgotten(news, None),
+                        Some(address) => Fate::Forgotten(news, Some(address)),
                         None => Fate::There((news, lent)),
                     }
                 }
