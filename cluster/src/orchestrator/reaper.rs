@@ -152,12 +152,16 @@ fn history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Ve
         let head = slot.head().map(|t| t.id.as_str());
         // By it is judged when another is made, also where an older one runs on.
         let newest = slot.tasks.iter().max_by(|a, b| a.age().cmp(&b.age())).map(|t| t.id.as_str());
+        // The allocator sees by it that the slot has a claim to an address.
+        let is_waiting = slot.tasks.iter().any(|t| t.is_wanted() && t.state() == TaskState::New);
+        let addressed = slot.tasks.iter().filter(|t| is_waiting && !t.networks.is_empty());
+        let claim = addressed.max_by(|a, b| a.age().cmp(&b.age())).map(|t| t.id.as_str());
         let limit = slot_limit(&slot, limit);
         let mut dead: Vec<&Task> = slot
             .tasks
             .iter()
             .copied()
-            .filter(|t| t.desired_state > TaskState::Running && ![head, newest].contains(&Some(t.id.as_str())))
+            .filter(|t| t.desired_state > TaskState::Running && ![head, newest, claim].contains(&Some(t.id.as_str())))
             .filter(|t| t.state() > TaskState::Running || t.state() < TaskState::Assigned)
             .filter(|t| remembered_until_ns(view, t).is_none_or(|until_ns| until_ns <= now_ns))
             // What a job has done it must not do again.

@@ -3,7 +3,8 @@
 use super::*;
 use crate::allocator::Allocator;
 use crate::brain::Brain;
-use crate::model::{IpamConfig, Network, TaskState, UpdateConfig};
+use crate::model::{Cluster, IpamConfig, Network, TaskState, UpdateConfig};
+use crate::orchestrator::{Orchestrator, Reaper};
 use crate::store::update;
 
 /// A network of six hosts, the first of which is its gateway.
@@ -103,6 +104,9 @@ fn no_port_is_published_on_a_mesh_that_is_being_removed() {
 #[test]
 fn who_waits_for_a_full_subnet_takes_no_address_from_a_task_that_is_replaced() {
     let mut world = World::new(1, 0);
+    let mut cluster = Cluster::clone(world.view.cluster().unwrap());
+    cluster.spec.task_history_limit = Some(0);
+    world.commit(vec![update(cluster)]);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     for (name, replicas) in [("db", 1), ("greedy", 5)] {
         world.add_service(name, on_network(replicated(replicas, "x"), "tiny")).unwrap();
@@ -114,6 +118,11 @@ fn who_waits_for_a_full_subnet_takes_no_address_from_a_task_that_is_replaced() {
     world.commit(vec![update(failed)]);
     let early = Allocator::default().decide(&world.view, world.now_ns(), &mut String::new);
     assert!(early.changes.is_empty(), "before the orchestrator has made the next task: {:?}", early.changes);
+    // The reaper may well be quicker than the allocator.
+    for brain in [&mut Orchestrator::default() as &mut dyn Brain, &mut Reaper::default()] {
+        let decision = brain.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
+        decision.changes.into_iter().for_each(|unit| world.commit(unit));
+    }
     world.ticks(20);
     assert_eq!([world.up("db").len(), world.up("greedy").len()], [1, 1]);
 }
