@@ -57,6 +57,11 @@ impl Way {
         if !self.to.ip().is_loopback() {
             self.change_client()?;
         }
+        self.load_as_before(is_new, seconds)
+    }
+
+    /// The same, from the address that the last clients had.
+    fn load_as_before(&self, is_new: bool, seconds: &str) -> Result<(f64, u64)> {
         let mut command = self.from.command();
         command.args(["wrk", "-t1", "-c", CLIENTS, "-d", seconds]);
         // The server ends connections by itself, but for one page.
@@ -123,6 +128,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     after_many(near, &ways[1], rounds)?;
     tunnels(&lab, rounds)?;
     names(near)?;
+    virtual_address(near, rounds)?;
     among_many(&lab, &ways[1], rounds)
 }
 
@@ -366,6 +372,25 @@ fn stream(server: &Namespace, client: &Namespace, address: Ipv4Addr) -> Result<(
     // Precise enough: nobody sends petabytes in a second.
     #[allow(clippy::cast_precision_loss)]
     Ok((received as f64 / 1e6 / begun.elapsed().as_secs_f64(), latency))
+}
+
+/// One container asks one task, by its service's address and by its own.
+fn virtual_address(node: &Node, rounds: usize) -> Result<()> {
+    let (client, mut ways) = (namespace_of(node, "end"), Vec::new());
+    for name in ["tasks.web", "web"] {
+        let address = swarm::lookup(node, "end", name).pop().with_context(|| format!("{name} is not known"))?;
+        ways.push(Way::new(name, &client, (address, 80), [None, None]));
+    }
+    for (kind, (is_new, name)) in [(true, "new"), (false, "lasting")].into_iter().enumerate() {
+        for turn in 0..2 * rounds {
+            let way = &mut ways[turn % 2];
+            let (rate, _) = way.load_as_before(is_new, LOAD_S)?;
+            way.loads[kind].push(rate);
+        }
+        let (own, rate) = (median(&ways[0].loads[kind]), median(&ways[1].loads[kind]));
+        println!("a virtual address, {name} connections: {rate:.0} a second ({:.2} of the task's own)", rate / own);
+    }
+    Ok(())
 }
 
 /// How long a container waits for the address of a service, and how many of ten thousand questions within a second stay unanswered.
