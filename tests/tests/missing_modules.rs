@@ -16,7 +16,7 @@ use skep_tests::{Lab, Node, program, swarm, wait_until};
 /// As on a machine that is newly installed, and has no firewall.
 #[test]
 fn a_first_swarm_needs_no_module_to_be_loaded() {
-    program::tool(&["modprobe", "-r", "ip_vs_rr", "nft_chain_nat", "nft_numgen", "vxlan"]).unwrap();
+    program::tool(&["rmmod", "ip_vs_rr", "ip_vs", "nft_chain_nat", "nf_nat", "nf_conntrack", "vxlan"]).unwrap();
     let mut lab = Lab::new(1).unwrap();
     assert!(!fs::exists("/sys/module/nf_conntrack").unwrap());
     // To ask for IPVS may load all that it needs.
