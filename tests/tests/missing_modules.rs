@@ -209,8 +209,7 @@ fn e_ports_of_sctp_are_held_and_associations_waited_for() {
 #[test]
 fn z_without_vxlan_an_overlay_is_refused_with_a_reason() {
     program::tool(&["modprobe", "-r", "vxlan"]).unwrap();
-    let version = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    fs::remove_file(format!("/lib/modules/{}/kernel/drivers/net/vxlan/vxlan.ko", version.trim())).unwrap();
+    fs::remove_file(program::tool(&["find", "/lib/modules/", "-name", "vxlan.ko"]).unwrap().trim()).unwrap();
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     assert_eq!(node.skep(&["run", "--rm", "busybox", "echo", "fine"]).ok(), "fine");
