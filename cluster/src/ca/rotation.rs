@@ -221,7 +221,7 @@ impl Brain for Succession {
         let Some(root) = &cluster.root_ca else { return decision };
         let Some(next) = root.next() else { return decision };
         let wanted = root.wanted();
-        let missing = view.nodes().values().filter(|node| !node.follows(&wanted));
+        let missing = view.nodes().values().filter(|node| !node.has_left() && !node.follows(&wanted));
         match missing.map(|node| awaited_until_ns(cluster, node)).max() {
             Some(i64::MAX) => {}
             Some(until_ns) if until_ns > now_ns => decision.wake(until_ns),

@@ -282,6 +282,12 @@ impl Active {
             self.see_demotion_through().await;
         }
         let manager = self.manager.borrow().clone();
+        let has_state = self.role() == NodeRole::Manager && self.files.raft_dir().exists();
+        if !force && manager.is_none() && has_state && !self.is_demoted().await {
+            let words = "This node is a manager that does not work now: \"skep info\" says why. Leaving erases its state of the \
+                         swarm. Use `--force` to ignore this message.";
+            return Err(NodeError::refused(ErrorKind::Conflict, words));
+        }
         let mut warnings = Vec::new();
         if let Some(manager) = manager {
             if !force {

@@ -229,11 +229,15 @@ pub(super) fn surviving(view: &View, node_id: &str, addr: &str, now_ns: i64) -> 
             if let object::Object::Node(node) = &mut kept {
                 let own = node.id == node_id;
                 node.manager_status = own.then(|| ManagerStatus { addr: addr.to_owned(), ..ManagerStatus::default() });
-                if !own {
-                    // The others left raft without knowing: they come back as workers.
-                    node.set_role(crate::api::NodeRole::Worker);
-                    node.spec.get_or_insert_default().set_desired_role(crate::api::NodeRole::Worker);
-                }
+                // The others left raft without knowing: they come back as workers. Its own promotion may not have reached it.
+                let role = if own { crate::api::NodeRole::Manager } else { crate::api::NodeRole::Worker };
+                node.set_role(role);
+                node.spec.get_or_insert_default().set_desired_role(role);
+            }
+            if let object::Object::Cluster(cluster) = &mut kept {
+                // One that is promoted before it has heard of that must not come with the log of before.
+                let others = view.nodes().values().filter(|node| node.id != node_id);
+                cluster.removed_raft_ids.extend(others.filter_map(|node| Some(node.manager_status.as_ref()?.raft_id)));
             }
             create(kept)
         })
@@ -280,5 +284,16 @@ mod tests {
             assert!(view.cluster().is_some() && view.services().size() == 5);
             assert!(parts(&view).is_empty());
         }
+    }
+
+    #[test]
+    fn who_goes_on_alone_is_a_manager_whatever_its_log_says() {
+        use crate::model::{Node, NodeRole};
+        let own = Node { id: "n".into(), role: NodeRole::Worker, ..Node::default() };
+        let actions = vec![create(Cluster { id: "c".into(), ..Cluster::default() }), create(own)];
+        let known = view(&StoreTransaction { actions, time_ns: 1, ..Default::default() }).unwrap();
+        let after = view(&surviving(&known, "n", "10.0.0.1:2377", 2)).unwrap();
+        let own = &after.nodes()["n"];
+        assert_eq!((own.role, own.spec.desired_role), (NodeRole::Manager, NodeRole::Manager));
     }
 }

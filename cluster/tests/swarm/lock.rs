@@ -158,3 +158,16 @@ async fn a_locked_manager_that_is_demoted_starts_without_a_key() {
     managers[2].run();
     assert_eq!(managers[2].info().await.state(), LocalState::Active);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forced_new_swarm_is_locked_where_that_is_asked_for() {
+    let mut node = TestNode::start("m1");
+    node.init().await;
+    let spec = Some(ClusterSpec { autolock: true, ..ClusterSpec::default() });
+    node.client().await.init(InitRequest { force_new_cluster: true, spec, ..InitRequest::default() }).await.unwrap();
+    let key = unlock_key(&node).await;
+    node.kill();
+    node.run();
+    assert_eq!(node.info().await.state(), LocalState::Locked);
+    unlock(&node, &key).await.unwrap();
+}

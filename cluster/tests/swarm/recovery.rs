@@ -135,3 +135,16 @@ async fn a_saved_state_makes_the_swarm_anew_on_another_machine() {
     assert_eq!(two.tokens().await, tokens, "who was invited still is");
     eventually("its tasks run there", || async { (two.machine.running().len() == 2).then_some(()) }).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manager_that_cannot_run_leaves_by_force_only() {
+    let mut node = TestNode::start("one");
+    node.init().await;
+    node.create_service("web", 0).await.unwrap();
+    node.stop().await.unwrap();
+    let taken = std::net::TcpListener::bind(&node.addr).unwrap();
+    node.run();
+    assert!(node.leave(false).await.unwrap_err().message().contains("--force"));
+    drop(taken);
+    eventually("its state", || async { node.service("web").await.ok() }).await;
+}

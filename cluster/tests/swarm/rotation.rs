@@ -146,3 +146,14 @@ async fn a_given_root_is_taken_and_a_wrong_one_refused() {
     .await;
     all_follow(&manager).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_has_left_is_not_waited_for() {
+    let (manager, worker) = (TestNode::start("m1"), TestNode::start("w1"));
+    manager.init().await;
+    worker.join(&manager.tokens().await.0, &manager).await.unwrap();
+    worker.leave(false).await.unwrap();
+    let former = root(&manager).await.unwrap();
+    rotate(&manager, RotateRoot::default()).await.unwrap();
+    replaced(&manager, &former).await;
+}

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use skep_cluster::api::{
-    ClusterSpec, GetClusterRequest, InitRequest, NodeRole, NodeState, QuorumRequest, Reachability, RemoveNodeRequest,
-    UpdateClusterRequest,
+    ClusterSpec, GetClusterRequest, InitRequest, Node, NodeRole, NodeState, QuorumRequest, Reachability,
+    RemoveNodeRequest, UpdateClusterRequest,
 };
 
 use crate::lab::{TestNode, eventually, is_ready, set_role, swarm};
@@ -401,4 +401,20 @@ async fn both_workers_of_a_manager_may_end_at_once() {
         });
         assert_eq!(missed.await.state(), NodeState::Down);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manager_of_old_that_is_promoted_before_it_returns_begins_anew() {
+    let mut nodes = swarm(&["m1", "m2"]).await;
+    let id = nodes[1].id().await;
+    let raft_id = |node: Node| node.manager_status.map(|status| status.raft_id);
+    let before = eventually("a manager", || async { nodes[0].node(&id).await.and_then(raft_id) }).await;
+    nodes[1].kill();
+    nodes[0].client().await.init(InitRequest { force_new_cluster: true, ..InitRequest::default() }).await.unwrap();
+    set_role(&nodes[0], &id, NodeRole::Manager).await.unwrap();
+    eventually("the role", || async { nodes[0].node(&id).await.filter(|node| node.role() == NodeRole::Manager) }).await;
+    nodes[1].run();
+    let after = eventually("its vote", || async { nodes[0].node(&id).await.and_then(raft_id) }).await;
+    assert_ne!(after, before);
+    eventually("a write by both", || async { nodes[1].create_service("web", 0).await.ok() }).await;
 }

@@ -5,12 +5,14 @@ use std::sync::{Arc, PoisonError};
 use skep_common::ErrorKind;
 
 use super::{Active, KnownManager};
-use crate::api::{InitRequest, InitResponse};
+use crate::api::{InitRequest, InitResponse, StoreTransaction};
+use crate::ca;
 use crate::error::chain;
-use crate::model::NodeRole;
+use crate::model::{Cluster, NodeAvailability, NodeRole};
 use crate::node::addresses::{self, Finding};
 use crate::node::setup::{Addresses, addresses_of, bind};
 use crate::node::{NodeError, bootstrap};
+use crate::store::{View, create, update};
 
 /// How often the machine is asked for its addresses, milliseconds before they are scaled.
 const LOOK_MS: u64 = 3000;
@@ -34,14 +36,7 @@ impl Active {
             let _replacing = self.replacing.lock().await;
             self.stop_manager().await;
             let listener = bind(&addresses.listen).await?;
-            // Without a majority nobody can tell which of the last entries were committed: all are kept.
-            let view = self.view_on_disk()?;
-            if view.cluster().is_none() {
-                return Err(NodeError::refused(
-                    ErrorKind::Conflict,
-                    "this manager has never known the swarm's state: run it on another one, or leave and found a new swarm",
-                ));
-            }
+            let view = self.state_to_go_on_with(request)?;
             let (id, key) = (self.identity().node_id, self.files.disk_key());
             let first = bootstrap::surviving(&view, &id, &addresses.advertise, self.clock().now_ns());
             self.files.begin_anew(|path| bootstrap::save(path, &key, &first))?;
@@ -50,6 +45,30 @@ impl Active {
             self.start_manager(Some(listener)).await?;
         }
         self.wait_for_swarm().await
+    }
+
+    /// What this manager knows, with itself in it, and locked if that is asked for.
+    fn state_to_go_on_with(&self, request: &InitRequest) -> Result<View, NodeError> {
+        // Without a majority nobody can tell which of the last entries were committed: all are kept.
+        let mut view = self.view_on_disk()?;
+        let Some(mut cluster) = view.cluster().map(|cluster| Cluster::clone(cluster)) else {
+            return Err(NodeError::refused(
+                ErrorKind::Conflict,
+                "this manager has never known the swarm's state: run it on another one, or leave and found a new swarm",
+            ));
+        };
+        if request.spec.as_ref().is_some_and(|spec| spec.autolock) && !cluster.spec.autolock {
+            (cluster.spec.autolock, cluster.unlock_key) = (true, ca::UnlockKey::generate().to_string());
+            cluster.unlock_version += 1;
+        }
+        let (mut actions, own) = (vec![update(cluster)], self.identity());
+        if !view.nodes().contains_key(&own.node_id) {
+            actions.push(create(ca::new_node(&own, NodeAvailability::Active)));
+        }
+        let changes = StoreTransaction { actions, time_ns: self.clock().now_ns(), ..StoreTransaction::default() };
+        let changed = view.apply(&changes, view.version() + 1);
+        changed.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
+        Ok(view)
     }
 
     fn addresses_asked_for(&self, request: &InitRequest) -> Result<Addresses, NodeError> {
