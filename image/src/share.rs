@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use crate::digest::Digest;
+use crate::digest::{Digest, ImageId};
 use crate::manifest::{INDEX_DEPTH_MAX, MANIFEST_BYTES_MAX, Manifest, platforms_of};
 use crate::platform::Platform;
 use crate::portable::Portable;
@@ -61,6 +61,8 @@ pub fn made_for(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Ve
 /// An image by a tag that no registry is known to have had: who wants that one can only have it from here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnImage {
+    /// Which it is here.
+    pub id: ImageId,
     /// Without a digest.
     pub tag: Reference,
     /// To which [`pin`] pins the tag.
@@ -79,7 +81,7 @@ pub fn own_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
         let made = || Some(Portable::of(store, &image).ok()?.digest);
         let digest = digest_of(&image, &tag).or_else(made)?;
         let platforms = made_for(store, &image, &digest).ok()?;
-        Some(OwnImage { tag, digest, platforms })
+        Some(OwnImage { id: image.id, tag, digest, platforms })
     };
     Ok(store.own_tags()?.into_iter().filter_map(described).collect())
 }

@@ -24,8 +24,12 @@ pub(super) fn renew(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut 
         return;
     }
     let mut keys = cluster.network_keys.clone();
-    // A clock that was set back makes no key older than a period.
-    let due = keys.last().map_or(now_ns, |last| last.made_at_ns.min(now_ns).saturating_add(nanoseconds(PERIOD)));
+    // By a clock that was ahead, it would be used for as much longer.
+    if let Some(last) = keys.last_mut().filter(|last| last.made_at_ns > now_ns) {
+        last.made_at_ns = now_ns;
+        return decision.change(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));
+    }
+    let due = keys.last().map_or(now_ns, |last| last.made_at_ns.saturating_add(nanoseconds(PERIOD)));
     if due > now_ns {
         return decision.wake(due);
     }
@@ -91,5 +95,12 @@ mod tests {
         let secrets: std::collections::BTreeSet<String> =
             view.cluster().unwrap().network_keys.iter().map(|key| key.secret.clone()).collect();
         assert_eq!(secrets.len(), KEPT);
+        // The clock was ahead all the while.
+        let last = |view: &View| view.cluster().unwrap().network_keys.last().unwrap().number;
+        let before = last(&view);
+        for (now, more) in [(1, 0), (1 + period, 1)] {
+            apply(decide(&view, now).changes.concat(), &mut view);
+            assert_eq!(last(&view), before + more);
+        }
     }
 }

@@ -120,5 +120,19 @@ fn without_keys(cluster: &Cluster) -> Cluster {
     let mut cluster = cluster.clone();
     cluster.root_ca = cluster.root_ca.map(RootCa::without_keys);
     cluster.unlock_key.clear();
+    cluster.network_keys.clear();
     cluster
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::NetworkKey;
+
+    #[test]
+    fn who_inspects_the_swarm_gets_no_keys() {
+        let network_keys = vec![NetworkKey { secret: "secret".into(), ..NetworkKey::default() }];
+        let cluster = Cluster { network_keys, unlock_key: "secret".into(), ..Cluster::default() };
+        assert_eq!(without_keys(&cluster), Cluster::default());
+    }
 }

@@ -100,6 +100,11 @@ struct Entry {
 }
 
 impl Entry {
+    /// Whether it is there, waited for, or was given up just now.
+    fn counts(&self) -> bool {
+        self.session.is_some() || self.sign.is_some() || self.given_up.is_some()
+    }
+
     /// Until when it is believed to be alive; `None`: it is not, or nobody waits for it.
     fn due(&self) -> Option<Instant> {
         [self.sign.map(Sign::expires), self.lost].into_iter().flatten().min()
@@ -331,7 +336,7 @@ impl Sessions {
                 entry.given_up = entry.given_up.filter(|at| now.duration_since(*at) < period * MISSED);
             }
             let count = |is: &dyn Fn(&Entry) -> bool| nodes.values().filter(|entry| is(entry)).count();
-            let known = count(&|entry| entry.session.is_some() || entry.sign.is_some() || entry.given_up.is_some());
+            let known = count(&Entry::counts);
             let silent = count(&|entry| entry.is_silent(now, quiet));
             let vanished = count(&|entry| entry.is_silent(now, quiet) && !entry.line.has_hung_up());
             let are_gone = Silence { known, silent, vanished, managers_answer }.is_theirs();
@@ -340,6 +345,10 @@ impl Sessions {
                 0 => (nodes.len() / STEPS).max(1),
                 _ => 0,
             };
+            if are_gone {
+                // A step is a share of those that were there when the silence began.
+                nodes.retain(|_, entry| entry.counts());
+            }
             let returned = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();
             let mut expired = Expired::default();
             for (id, entry) in nodes.iter_mut() {
@@ -602,5 +611,15 @@ mod tests {
             silent.iter().for_each(|number| swarm.lose(*number));
             assert_eq!(swarm.after(PERIOD * MISSED * 20, &silent).0, dead, "{dead} of {nodes}");
         }
+    }
+
+    #[test]
+    fn who_has_died_long_ago_makes_no_step_larger() {
+        let swarm = Swarm::new(40);
+        let first = |count| (1..=count).collect::<Vec<_>>();
+        for dead in [10, 20, 30] {
+            assert_eq!(swarm.after(PERIOD * MISSED * 3, &first(dead)).0, 10);
+        }
+        assert_eq!(swarm.after(PERIOD * MISSED_BY_NEW_LEADER, &first(39)).0, 1);
     }
 }

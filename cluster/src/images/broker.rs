@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tonic::{Request, Response, Status};
 
 use super::digest_of;
-use super::places::Places;
+use super::places::{IMAGES_MAX, Places};
 use crate::api::{
     AuthorizeImageRequest, AuthorizeImageResponse, ImagePlaces, ImageSource, ListImagesRequest, ListImagesResponse,
     MountType, SeekImageRequest, SeekImageResponse, TellImagesRequest, TellImagesResponse, images_server,
 };
 use crate::model::constraints::architecture;
-use crate::model::{ContainerSpec, Mount, Node, NodeId, NodeRole};
+use crate::model::{ContainerSpec, Node, NodeId, NodeRole};
 use crate::store::{Store, View};
 use crate::surroundings::Clock;
 use crate::wire::Caller;
@@ -42,12 +42,26 @@ impl Broker {
     }
 }
 
+/// The digests of the images that a container is made of, or mounts.
+fn digests(container: &ContainerSpec) -> impl Iterator<Item = &str> {
+    let mounted = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
+    mounted.map(|mount| &mount.source).chain([&container.image]).filter_map(|name| digest_of(name))
+}
+
 /// Whether a node has a task that needs an image.
 fn needs(view: &View, node: &str, image: &str) -> bool {
-    let is_it = |name: &str| digest_of(name) == Some(image);
-    let has_it = |mount: &Mount| mount.r#type() == MountType::Image && is_it(&mount.source);
-    let needs = |container: &ContainerSpec| is_it(&container.image) || container.mounts.iter().any(has_it);
-    view.tasks_of_node(node).any(|task| task.is_wanted() && needs(&task.spec.container))
+    view.tasks_of_node(node).any(|task| task.is_wanted() && digests(&task.spec.container).any(|it| it == image))
+}
+
+/// Of more images than are remembered, those come first that services have, or would be rolled back to.
+fn used_first(view: &View, mut told: TellImagesRequest) -> TellImagesRequest {
+    if told.images.len().max(told.tagged.len()) > IMAGES_MAX {
+        let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
+        let used: BTreeSet<&str> = specs.flat_map(|spec| digests(&spec.task.container)).collect();
+        told.images.sort_by_key(|image| !used.contains(image.as_str()));
+        told.tagged.sort_by_key(|image| !used.contains(image.digest.as_str()));
+    }
+    told
 }
 
 /// Where a node is reached by the others; `None` while it is down.
@@ -96,7 +110,7 @@ impl images_server::Images for Broker {
     async fn tell(&self, request: Request<TellImagesRequest>) -> Result<Response<TellImagesResponse>, Status> {
         let caller = caller(&request)?;
         let (view, now) = (self.store.view(), self.clock.instant());
-        let TellImagesRequest { images, more, tagged } = request.into_inner();
+        let TellImagesRequest { images, more, tagged } = used_first(&view, request.into_inner());
         // A worker could fill the memory with images that nobody has.
         if more && !caller.is_manager() {
             return Err(Status::permission_denied("only a manager offers an image before it tells of all that it has"));
@@ -177,7 +191,7 @@ impl images_server::Images for Broker {
 mod tests {
     use super::images_server::Images as _;
     use super::*;
-    use crate::model::{NodeDescription, NodeState, Platform, Service, ServiceSpec, Task, TaskSpec, TaskState};
+    use crate::model::{Mount, NodeDescription, NodeState, Platform, Service, ServiceSpec, Task, TaskSpec, TaskState};
     use crate::store::{MemoryStore, create, update};
     use crate::surroundings::SystemClock;
 
@@ -329,5 +343,16 @@ mod tests {
         }
         let found = broker.seek(from("n1", SeekImageRequest { image: "sha256:a".into() })).await.unwrap().into_inner();
         assert_eq!(found.sources.into_iter().map(|source| source.node_id).collect::<Vec<_>>(), ["n2"]);
+    }
+
+    #[tokio::test]
+    async fn of_very_many_images_those_of_services_are_remembered() {
+        let broker = swarm().await;
+        let mut told = telling(&["sha256:a"]);
+        told.images.splice(..0, (0..2000).map(|number| format!("sha256:{number}")));
+        broker.tell(from("n3", told)).await.unwrap();
+        for (image, nodes) in [("app@sha256:a", 1), ("app@sha256:0", 1), ("app@sha256:1999", 0)] {
+            assert_eq!(broker.having(image).len(), nodes, "{image}");
+        }
     }
 }

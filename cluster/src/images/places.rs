@@ -9,8 +9,8 @@ use super::digest_of;
 use crate::api::ImagePlaces;
 use crate::model::{NodeId, Platform};
 
-/// So many images of one node are remembered.
-const IMAGES_MAX: usize = 500;
+/// So many images of one node are remembered: the first that it names.
+pub(super) const IMAGES_MAX: usize = 500;
 /// So many nodes are named to one that looks for an image.
 const SOURCES_MAX: usize = 3;
 /// A node serves so many others before the next is asked: so each has its share, and no long row waits for another.

@@ -176,6 +176,8 @@ impl api::log_broker_server::LogBroker for LogBroker {
         let number = self.shared.listeners.fetch_add(1, Ordering::Relaxed);
         let cut = CancellationToken::new();
         let listener = Listener { sender: sender.clone(), cut: cut.clone(), number };
+        let view = self.shared.store.view();
+        self.shared.nodes().retain(|node, known| !known.sender.is_closed() || view.nodes().contains_key(node));
         self.shared.nodes().insert(caller.node_id, listener);
         let stop = self.shared.stop.clone();
         self.shared.streams.spawn(async move {

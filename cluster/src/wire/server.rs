@@ -271,9 +271,12 @@ async fn accept_loop(
 }
 
 /// Returns when the certificate with which a connection began would not be let in any more: its root was dropped.
-async fn distrusted(tls: &Tls, chain: &[CertificateDer<'static>], clock: &dyn Clock) {
-    let mut credentials = tls.watch();
-    while credentials.borrow_and_update().accept(chain, clock.now()) {
+///
+/// Nodes keep their connections when they get other certificates, so that a worker's has expired is no reason: all would be cut at
+/// once. That a manager's has is one, as raft knows of a removed manager only until then.
+async fn distrusted(tls: &Tls, chain: &[CertificateDer<'static>], is_manager: bool, clock: &dyn Clock) {
+    let (mut credentials, began) = (tls.watch(), clock.now());
+    while credentials.borrow_and_update().accept(chain, if is_manager { clock.now() } else { began }) {
         if credentials.changed().await.is_err() {
             return;
         }
@@ -289,14 +292,14 @@ fn admit(
     cut: CancellationToken,
     entrance: &Entrance,
 ) -> Connection {
-    if peer.caller.is_some() {
+    if let Some(is_manager) = peer.caller.as_ref().map(Caller::is_manager) {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let (tls, clock) = (entrance.tls.clone(), entrance.clock.clone());
         let cut = Box::pin(async move {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = cut.cancelled_owned() => {}
-                () = distrusted(&tls, &chain, clock.as_ref()) => {}
+                () = distrusted(&tls, &chain, is_manager, clock.as_ref()) => {}
             }
         });
         let clock = entrance.clock.clone();

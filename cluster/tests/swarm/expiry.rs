@@ -5,12 +5,16 @@ use std::time::Duration;
 use skep_cluster::api::{ClusterSpec, InitRequest, LocalState, NodeRole};
 
 use crate::lab::{TestNode, eventually, is_ready};
+use crate::spans::Log;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// A swarm whose certificates end after the shortest time there is.
 async fn short_lived(name: &str) -> TestNode {
-    let manager = TestNode::start(name);
+    with_short_lives(TestNode::start(name)).await
+}
+
+async fn with_short_lives(manager: TestNode) -> TestNode {
     let expiry = i64::try_from(HOUR.as_nanos()).unwrap();
     manager.init_with(ClusterSpec { node_cert_expiry_ns: expiry, ..ClusterSpec::default() }).await;
     manager
@@ -135,4 +139,25 @@ async fn a_node_that_reaches_no_manager_says_so_until_it_does() {
         Some(worker.info().await).filter(|info| info.error.is_empty())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_outlasts_the_certificate_with_which_it_began() {
+    let logs = [Log::default(), Log::default()];
+    let manager = with_short_lives(TestNode::start_heard("m1", logs[0].dispatch())).await;
+    let worker = TestNode::start_heard("w1", logs[1].dispatch());
+    worker.join(&manager.tokens().await.0, &manager).await.unwrap();
+    ready(&manager, &worker.id().await).await;
+    let lost = || logs[1].lines(&["session with the leader lost"]);
+    let before = lost();
+    for round in 1..=3 {
+        for (node, log) in [&manager, &worker].into_iter().zip(&logs) {
+            node.clock.forward(HOUR * 5 / 6);
+            let is_renewed = || async { (log.lines(&["renewed the certificate"]).len() >= round).then_some(()) };
+            eventually("another certificate", is_renewed).await;
+        }
+    }
+    manager.create_service("web", 2).await.unwrap();
+    runs(&manager, 2).await;
+    assert_eq!(lost(), before);
 }

@@ -41,7 +41,7 @@ pub(crate) use index::ImageRecord;
 pub(crate) use layers::LayerRecord;
 pub(crate) use work::{Holds, Work};
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -235,13 +235,13 @@ impl ImageStore {
         Ok(names.filter(|(name, _)| name.digest().is_none() && name.name() == repository.name()).collect())
     }
 
-    /// The digests by which the images here are known.
+    /// The images here, by the digests by which they are known.
     ///
     /// # Errors
     /// If the list of images cannot be read.
-    pub fn digests(&self) -> Result<BTreeSet<Digest>, StoreError> {
+    pub fn digests(&self) -> Result<BTreeMap<Digest, ImageId>, StoreError> {
         let _lock = self.lock_shared()?;
-        Ok(self.read_index()?.references.keys().filter_map(|name| name.digest().copied()).collect())
+        Ok(self.read_index()?.references.iter().filter_map(|(name, id)| Some((*name.digest()?, *id))).collect())
     }
 
     /// When a registry was last asked for an image by a tag, or else when it came here. `None` if nobody can tell.

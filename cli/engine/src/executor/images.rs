@@ -1,6 +1,7 @@
 //! Images on their way between nodes: what this machine gives the others, and whom it asks for what it needs itself.
 
-use std::collections::{BTreeSet, HashMap};
+use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -116,10 +117,13 @@ impl Sharing {
         {
             return Ok(images.clone());
         }
-        let own = own_images(&self.0.images)?;
-        let digests: BTreeSet<Digest> =
-            self.0.images.digests()?.into_iter().chain(own.iter().map(|image| image.digest)).collect();
-        let images = digests.iter().map(ToString::to_string).collect();
+        let (mut own, mut known) = (own_images(&self.0.images)?, self.0.images.digests()?);
+        known.extend(own.iter().map(|image| (image.digest, image.id)));
+        let mut known = Vec::from_iter(known);
+        // The newest first: the leader does not remember all of very many.
+        known.sort_by_cached_key(|(_, id)| Reverse(self.0.images.asked_at(id)));
+        own.sort_by_cached_key(|image| Reverse(self.0.images.asked_at(&image.id)));
+        let images = known.iter().map(|(digest, _)| digest.to_string()).collect();
         let images = TellImagesRequest { images, tagged: own.into_iter().map(told).collect(), more: false };
         *listed = edition.map(|edition| (edition, images.clone()));
         Ok(images)
@@ -172,7 +176,7 @@ fn of_store(error: StoreError) -> ExecutorError {
 }
 
 /// What others are told of an image that they can only have from here.
-fn told(OwnImage { tag, digest, platforms }: OwnImage) -> ImagePlaces {
+fn told(OwnImage { tag, digest, platforms, .. }: OwnImage) -> ImagePlaces {
     let platform = |Platform { os, architecture, .. }: Platform| api::Platform { architecture, os };
     ImagePlaces {
         name: tag.canonical(),
