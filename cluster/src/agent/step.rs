@@ -87,6 +87,7 @@ fn ended(task: &Task, observed: &Observed, now_ns: i64) -> Action {
     let (state, message, err) = match (&observed.error, code) {
         (None, 0) => (TaskState::Complete, "finished", String::new()),
         (None, code) => (TaskState::Failed, "failed", format!("task: non-zero exit ({code})")),
+        (Some(error), 0) => (TaskState::Failed, "failed", format!("task: {error}")),
         (Some(error), code) => (TaskState::Failed, "failed", format!("task: non-zero exit ({code}): {error}")),
     };
     advance(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
@@ -116,7 +117,8 @@ pub(crate) fn advance(
 /// The status of a task that starts, with its container once that runs: some wait for no more, and not for its health
 /// check.
 pub(crate) fn starting_up(task: &Task, observed: &Observed) -> Option<TaskStatus> {
-    let is_news = task.state() == TaskState::Starting && observed.running && task.status.container.is_none();
+    let is_told = task.status.container.as_ref().is_some_and(|told| told.pid == observed.container.pid);
+    let is_news = task.state() == TaskState::Starting && observed.running && !is_told;
     is_news.then(|| TaskStatus { container: Some(observed.container.clone()), ..task.status.clone() })
 }
 

@@ -36,7 +36,7 @@ impl Endpoints {
         self.open.clear();
         self.found.clear();
         for service in services {
-            let outcome = endpoint(service, ingress, spaces, &mut ports);
+            let outcome = endpoint(view, service, ingress, spaces, &mut ports);
             let (given, error) = match &outcome {
                 Ok(endpoint) => (Some(endpoint), ""),
                 Err(reason) => (service.endpoint.as_ref(), reason.as_str()),
@@ -102,10 +102,22 @@ pub(crate) fn of_service(view: &View, service: &Service) -> Result<Option<Endpoi
     let mut spaces = Spaces::new(view, networks);
     let others = holders(view, &[service]).filter(|other| other.id != service.id);
     let mut ports = Ports::new(view, others.chain([service]));
-    endpoint(service, ingress.as_ref(), &mut spaces, &mut ports).map(Some)
+    endpoint(view, service, ingress.as_ref(), &mut spaces, &mut ports).map(Some)
+}
+
+/// The networks that a service has given up, where it has an address and tasks that its update has not reached.
+fn being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a NetworkId> {
+    let is_plain = |id: &NetworkId| view.networks().get(id).is_some_and(|it| !it.spec.ingress && !it.pending_delete);
+    let serves = |id: &NetworkId| {
+        let wanted = view.tasks_of_service(&service.id).filter(|task| task.is_wanted());
+        wanted.flat_map(|task| &task.spec.networks).any(|network| network.target == *id)
+    };
+    let networks = service.virtual_ips().iter().map(|vip| &vip.network_id);
+    networks.filter(move |id| !service.is_on(id) && is_plain(id) && serves(id))
 }
 
 fn endpoint(
+    view: &View,
     service: &Service,
     ingress: Option<&NetworkId>,
     spaces: &mut Spaces,
@@ -125,6 +137,7 @@ fn endpoint(
                 wanted.push(target);
             }
         }
+        wanted.extend(being_left(view, service));
     }
     let present = service.virtual_ips();
     let mut virtual_ips: Vec<VirtualIp> = Vec::new();

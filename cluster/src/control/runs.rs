@@ -28,6 +28,7 @@ fn run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
     let state = state(view, tasks);
     let lost =
         (state == TaskState::Failed && tasks.iter().any(|task| is_lost(view, task))).then_some("its node was lost");
+    let held = tasks.iter().map(|task| task.waits_for.as_str()).find(|it| state == TaskState::Missed && !it.is_empty());
     let last = tasks.iter().filter(|task| task.state() == state).max_by_key(|task| task.applied_at_ns());
     let ended = tasks.iter().map(|task| task.applied_at_ns()).max().unwrap_or_default();
     let started = tasks.iter().map(|task| match task.job_iteration {
@@ -39,7 +40,7 @@ fn run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
         state: state.into(),
         started_ns: started.min().unwrap_or_default(),
         ended_ns: if state == TaskState::Running { 0 } else { ended },
-        err: last.map(|task| task.status.err.as_str()).or(lost).unwrap_or_default().to_owned(),
+        err: last.map(|task| task.status.err.as_str()).or(lost).or(held).unwrap_or_default().to_owned(),
     }
 }
 
@@ -54,6 +55,7 @@ fn state(view: &View, tasks: &[&Task]) -> TaskState {
         () if any(TaskState::Missed) => TaskState::Missed,
         () if any(TaskState::Failed) || any(TaskState::Rejected) => TaskState::Failed,
         () if open.iter().any(|task| is_lost(view, task)) => TaskState::Failed,
+        () if open.iter().any(|task| !task.waits_for.is_empty()) => TaskState::Missed,
         () => TaskState::Shutdown,
     }
 }

@@ -6,8 +6,8 @@
 use super::spec;
 use crate::error::Error;
 use crate::model::{
-    AutoscaleStatus, BlobReference, Phase, Service, ServiceSpec, Task, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus,
-    replaces,
+    AutoscaleStatus, BlobReference, Phase, PortConfig, Service, ServiceSpec, Task, UPDATE_IN_PROGRESS, UpdateState,
+    UpdateStatus, replaces,
 };
 use crate::store::View;
 
@@ -76,6 +76,23 @@ fn carry<T: PartialEq + Clone>(back: &mut T, present: &T, wanted: &T) {
     }
 }
 
+/// The same port by port. What leads to where only the update's tasks listen is the update's.
+fn carry_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted: &[PortConfig]) {
+    let leads_as = |ports: &[PortConfig], new: &PortConfig| {
+        ports.iter().any(|port| (port.protocol, port.target_port) == (new.protocol, new.target_port))
+    };
+    let is_meshed = back.iter().any(PortConfig::is_ingress);
+    let is_own =
+        |new: &&PortConfig| is_meshed && !present.contains(new) && (leads_as(back, new) || !leads_as(present, new));
+    let added: Vec<&PortConfig> = wanted.iter().filter(is_own).collect();
+    back.retain(|port| wanted.contains(port) || !present.contains(port));
+    for new in added {
+        if !back.iter().any(|own| own == new || new.published_port != 0 && own.is_same_port(new)) {
+            back.push(new.clone());
+        }
+    }
+}
+
 /// The way back with those of the service's own settings that are changed beside an update. What the update has changed is taken back.
 fn with_settings(mut back: ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) -> ServiceSpec {
     carry(&mut back.update, &present.update, &wanted.update);
@@ -85,6 +102,7 @@ fn with_settings(mut back: ServiceSpec, present: &ServiceSpec, wanted: &ServiceS
     carry(&mut back.rebalance_parallelism, &present.rebalance_parallelism, &wanted.rebalance_parallelism);
     carry(&mut back.after, &present.after, &wanted.after);
     carry(&mut back.volume_affinity, &present.volume_affinity, &wanted.volume_affinity);
+    carry_ports(&mut back.endpoint.ports, &present.endpoint.ports, &wanted.endpoint.ports);
     let (had, has) = (&present.annotations.labels, &wanted.annotations.labels);
     let labels = &mut back.annotations.labels;
     labels.retain(|key, _| has.contains_key(key) || !had.contains_key(key));

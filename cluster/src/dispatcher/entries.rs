@@ -79,6 +79,11 @@ impl Entries<'_> {
             if view.networks().get(&vip.network_id).is_some_and(|network| network.spec.ingress) {
                 let ports = endpoint.ports.iter().filter(|p| p.is_ingress()).cloned();
                 add(&vip.network_id, Vec::new(), ports.collect());
+            } else if !service.is_on(&vip.network_id) {
+                // Tasks that an update has not reached still serve there.
+                let mut before = service.previous_spec.iter().flat_map(|spec| &spec.task.networks);
+                let aliases = before.find(|network| network.target == vip.network_id).map(|it| it.aliases.clone());
+                add(&vip.network_id, aliases.unwrap_or_default(), Vec::new());
             }
         }
     }

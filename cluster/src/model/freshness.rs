@@ -30,13 +30,14 @@ pub(crate) fn replaces(before: &ServiceSpec, wanted: &ServiceSpec) -> bool {
 }
 
 /// The task with what it takes over from its service without another container: limits, published ports of the routing
-/// mesh, the restart policy, its placement. `None` if it has all of that. One that has to be replaced takes new ports only.
+/// mesh, the restart policy, its placement. `None` if it has all of that. One that has to be replaced takes new ports and files only.
 pub(crate) fn renewed(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     if task.spec_version == service.spec_version || task.state() < TaskState::Pending {
         return None;
     }
     if is_dirty(service, task, node) {
-        return with_new_ports(service, task);
+        let with_ports = with_new_ports(service, task, node);
+        return with_new_files(service, with_ports.as_ref().unwrap_or(task)).or(with_ports);
     }
     let mut renewed = task.clone();
     if task.spec != service.spec.task {
@@ -60,10 +61,12 @@ pub(crate) fn renewed(service: &Service, task: &Task, node: Option<&Node>) -> Op
 
 /// The mesh leads the clients of all of a service's ports to all of its tasks, also to those that an update has not reached. Where
 /// the ports that they have lead within them stays as it is.
-fn with_new_ports(service: &Service, task: &Task) -> Option<Task> {
+fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     let was_asked_for = |own: &PortConfig| {
         let is_it = |asked: &PortConfig| (asked.protocol, asked.target_port) == (own.protocol, own.target_port);
-        service.previous_spec.as_ref().is_none_or(|before| before.endpoint.ports.iter().any(is_it))
+        // Of a task that is older still, the previous specification says nothing.
+        let before = service.previous_spec.as_ref();
+        before.is_none_or(|before| before.endpoint.ports.iter().any(is_it) || !spec_fits(&before.task, task, node))
     };
     let mut ports = task.endpoint.ports.clone();
     for given in service.allocated_ports().iter().filter(|port| port.is_ingress() && is_meshed(task)) {
@@ -75,6 +78,17 @@ fn with_new_ports(service: &Service, task: &Task) -> Option<Task> {
     }
     (ports != task.endpoint.ports)
         .then(|| Task { endpoint: Endpoint { ports, ..task.endpoint.clone() }, ..task.clone() })
+}
+
+/// A secret or a config that is swapped in place does not wait for an update, which may have put it elsewhere among the others.
+fn with_new_files(service: &Service, task: &Task) -> Option<Task> {
+    let (wanted, mut swapped) = (&service.spec.task.container, None);
+    for new in wanted.secrets.iter().chain(&wanted.configs).filter(|new| new.in_place) {
+        let container = &mut swapped.get_or_insert_with(|| task.clone()).spec.container;
+        let own = container.secrets.iter_mut().chain(&mut container.configs);
+        own.filter(|own| own.blob_id == new.blob_id && !own.is_live()).for_each(|own| take_over_file(own, new));
+    }
+    swapped.filter(|swapped| swapped != task)
 }
 
 /// The task's specification as it is once it has taken over from `wanted` what it can.
@@ -222,6 +236,10 @@ mod tests {
         assert!(is_replaced(secret(2, false), secret(1, false)) && !is_replaced(secret(2, true), secret(1, false)));
         let told = renewed(&service(secret(2, true)), &with(secret(1, false)), Some(&node())).unwrap();
         assert_eq!(told.spec, secret(2, true));
+        // An update may wait for days before it gets to a task.
+        let updated = |spec| service(TaskSpec { force_update: 1, ..spec });
+        assert_eq!(renewed(&updated(secret(2, true)), &with(secret(1, false)), None).as_ref(), Some(&told));
+        assert_eq!(renewed(&updated(secret(2, false)), &with(secret(1, false)), None), None);
         // Any other change of the service says nothing of it.
         assert!(!is_replaced(secret(2, false), told.spec) && is_replaced(secret(1, false), secret(2, true)));
     }

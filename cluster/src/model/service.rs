@@ -224,13 +224,17 @@ impl Service {
         self.spec.task.networks.iter().any(|network| network.target == *network_id)
     }
 
-    /// Its specification, and the one that it has if its update fails, and is taken back without anybody to be asked.
+    /// Its specification, and the one before while tasks may still be made of that: its update waits, or is taken back if it fails.
     fn specs_to_come(&self) -> impl Iterator<Item = &ServiceSpec> {
         let is_undone = self.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback);
-        self.previous_spec.iter().filter(move |_| is_undone && self.phase() != Phase::Idle).chain([&self.spec])
+        let is_unproved = self.canary().is_some() || self.update_state() == UpdateState::Paused;
+        self.previous_spec
+            .iter()
+            .filter(move |_| (is_undone || is_unproved) && self.phase() != Phase::Idle)
+            .chain([&self.spec])
     }
 
-    /// Whether its tasks join the network, or will if its update is taken back by itself.
+    /// Whether its tasks join the network, or may again before its update is through.
     pub(crate) fn needs_network(&self, network_id: &str) -> bool {
         self.specs_to_come().flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
     }
@@ -258,7 +262,7 @@ impl Service {
     }
 
     /// The node where the volumes of a slot are, if its tasks are to stay with them.
-    pub(crate) fn volume_node(&self, slot: u64) -> Option<&str> {
+    pub fn volume_node(&self, slot: u64) -> Option<&str> {
         self.volume_nodes.get(&slot).map(String::as_str).filter(|_| self.keeps_to_volumes())
     }
 

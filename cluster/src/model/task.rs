@@ -366,11 +366,11 @@ impl Task {
 
     /// Whether its container runs, and its health check has yet to say how it is.
     pub(crate) fn is_starting_up(&self) -> bool {
-        self.state() == TaskState::Starting && self.status.container.is_some()
+        self.state() == TaskState::Starting && self.status.container.as_ref().is_some_and(|it| it.pid != 0)
     }
 
     /// Whether it is its node's business: assigned to it, and not over.
-    pub(crate) fn is_on_its_node(&self) -> bool {
+    pub fn is_on_its_node(&self) -> bool {
         (TaskState::Assigned..=TaskState::Running).contains(&self.state())
     }
 

@@ -70,7 +70,9 @@ fn former<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &m
     let is_endless = |task: &Task| {
         task.failures > 0 && task.desired_state == TaskState::Ready && task.spec.restart_policy().max_attempts == 0
     };
-    let is_over = slot.tasks.iter().any(|task| task.has_completed()) || slot.active().any(is_endless);
+    // So would those that wait for another service.
+    let is_over = slot.tasks.iter().any(|task| task.has_completed())
+        || slot.active().any(|task| is_endless(task) || !task.waits_for.is_empty());
     let goes_on = service.may_overlap() && !is_over;
     let is_late = |task: &&Task| {
         is_scheduled

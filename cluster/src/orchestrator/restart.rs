@@ -11,13 +11,17 @@ use super::order::Order;
 use super::single::Occupant;
 use super::slots::{Slot, may_still_run};
 use super::task::{create, new};
+use super::update::is_passed_over;
 use super::{Context, relocate, shut_down};
 use crate::api::StoreAction;
 use crate::brain::{Decision, IdSource};
 use crate::model::{
-    Mode, Node, NodeAvailability, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, renewed,
+    Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, renewed,
 };
 use crate::store::update;
+
+/// Why a task is not as its service says.
+const PASSED_OVER: &str = "is updated when its node takes tasks again";
 
 /// Restarts of the slot that count against the policy's limit at the time when `task` ended. What back-off has added to the delays is
 /// no part of the window, or a task that always fails would never reach the limit.
@@ -123,6 +127,9 @@ pub(super) fn step(
     if !older.is_empty() && newest.state() == TaskState::Running {
         return stop(older);
     }
+    if older.iter().any(|task| is_unrelieved(context, service, task, newest)) {
+        return stop(&[newest]);
+    }
     let failed: Vec<&Task> = older.iter().copied().filter(|t| lost(t)).collect();
     if !failed.is_empty() {
         let mut unit = stop(&failed);
@@ -151,7 +158,17 @@ pub(super) fn step(
     if newest.desired_state == TaskState::Ready {
         return release(context, newest, given, decision).into_iter().collect();
     }
-    drain::says(newest, "")
+    let is_left_behind = is_passed_over(context, service, slot) && context.view.is_dirty(service, newest);
+    drain::says(newest, if is_left_behind { PASSED_OVER } else { "" })
+}
+
+/// Whether a task has ended or has to leave, and its `successor` is what a paused update could not start: it needs one like itself.
+fn is_unrelieved(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
+    let is_old = |task| context.view.is_dirty(service, task);
+    let goes = || task.state() > TaskState::Running || must_move(context, task).is_some();
+    // One like itself may be up to date, too, by the node that it has got.
+    let is_updates = || successor.spec_version != task.spec_version && !is_old(successor);
+    service.phase() == Phase::Paused && is_old(task) && is_updates() && goes() && wants_restart(task)
 }
 
 /// Whether a task that runs needs no `successor` after all: its node is drained no more, say.
@@ -190,6 +207,11 @@ fn has_only_its_place(context: &Context<'_>, service: &Service, slot: &Slot<'_>)
     };
     let (rules, nodes) = (constraints::accepted(&placement.constraints), context.view.nodes());
     let takes = |node: &&Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
+    if let Some(home) = slot.head().and_then(|task| nodes.get(service.volume_node(task.slot)?)) {
+        let there =
+            context.view.tasks_of_node(&home.id).filter(|task| task.service_id == service.id && task.is_wanted());
+        return rules.iter().all(|rule| rule.matches(home)) && there.count() as u64 >= each;
+    }
     let places = each.saturating_mul(nodes.values().filter(takes).count() as u64);
     places <= service.scaled(replicas) && slot.active().filter_map(|task| nodes.get(&task.node_id)).any(|it| takes(&it))
 }

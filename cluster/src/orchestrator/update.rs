@@ -24,14 +24,7 @@ pub(crate) fn plan(
     slots: &[Slot<'_>],
     decision: &mut Decision,
 ) -> (BTreeSet<Place>, Option<Service>) {
-    // Its successor could not start: it has its turn when its node takes tasks again.
-    let is_paused = |slot: &&Slot<'_>| match &slot.place {
-        Place::Node(id) => {
-            context.view.nodes().get(id).is_some_and(|node| node.spec.availability == NodeAvailability::Pause)
-        }
-        Place::Slot(_) => false,
-    };
-    let slots = || slots.iter().filter(|slot| !is_paused(slot));
+    let slots = || slots.iter().filter(|slot| !is_passed_over(context, service, slot));
     let dirty = |slot: &Slot<'_>| slot.head().is_some_and(|task| context.view.is_dirty(service, task));
     match service.phase() {
         Phase::Paused if service.update_state() == UpdateState::Canary => {
@@ -63,6 +56,21 @@ pub(crate) fn plan(
             advance(context, service, &progress, &config, rollback, decision)
         }
     }
+}
+
+/// Whether the next task of a slot could be on one node only, which takes none: it has its turn when that does again.
+pub(super) fn is_passed_over(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
+    let node = match &slot.place {
+        Place::Node(id) => Some(id.as_str()),
+        Place::Slot(number) => service.volume_node(*number),
+    };
+    let Some(node) = node.and_then(|id| context.view.nodes().get(id)) else { return false };
+    if matches!(slot.place, Place::Node(_)) || slot.is_running() {
+        return node.spec.availability != NodeAvailability::Active;
+    }
+    // Where nothing runs, it is a new task that waits for the node.
+    let waits = |task: &Task| task.state() == TaskState::Pending && !context.view.is_dirty(service, task);
+    !node.may_take_tasks() && slot.head().is_some_and(waits)
 }
 
 /// How far the update has come in one slot.
@@ -102,7 +110,8 @@ impl<'a> Progress<'a> {
         let is_late = |t: &Task| updates && deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
         let failure = attempts.iter().copied().find(|t| failed_early(t, monitor) || is_late(t));
         let last = attempts.last().copied();
-        let ended = |t: &Task| t.state() > TaskState::Running;
+        // Of one that was given up with its node, nobody tells the end.
+        let ended = |t: &Task| t.state() > TaskState::Running || !t.is_wanted();
         let (busy_until, settled_at) = match (failure, last) {
             (Some(failed), _) => {
                 (Some(failed.applied_at_ns().saturating_add(config.delay_ns)), Some(failed.applied_at_ns()))

@@ -20,7 +20,7 @@ use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{NodeId, Service, ServiceId, Task, TaskState};
 use crate::store::{Reader, View, update};
 use filters::Filter;
-use neighbours::Demands;
+use neighbours::{Demands, Pull};
 use nodes::{NodeInfo, Survey};
 use rank::Taste;
 use reasons::{explain, outline};
@@ -66,18 +66,14 @@ impl Brain for Scheduler {
         self.survey.heed(self.reader.read(view, now_ns));
         // Also where nothing waits: whoever comes next is not to pay for all that has changed since the last.
         let nodes = self.survey.of(view, now_ns);
-        let mut groups: BTreeMap<(&ServiceId, u64), Vec<&Task>> = BTreeMap::new();
-        let is_pending = |t: &&Task| t.state() == TaskState::Pending && t.is_wanted();
-        for task in view.unassigned().filter(is_pending) {
-            groups.entry((&task.service_id, task.spec_version)).or_default().push(task);
-        }
+        let groups = pending(view);
         if groups.is_empty() {
             return Decision::default();
         }
         let demands = Demands::new(view);
         let (hearsay, taken) = (self.hearsay.as_ref(), BTreeSet::new());
         let mut round = Round { demands, nodes, hearsay, now_ns, taken, decision: Decision::default() };
-        for tasks in groups.into_values() {
+        for ((claim, ..), tasks) in groups {
             let Some(first) = tasks.first() else { continue };
             let filter = Filter::new(first, &round.demands);
             let service = view.services().get(&first.service_id).map(AsRef::as_ref);
@@ -86,12 +82,39 @@ impl Brain for Scheduler {
             for task in bound {
                 round.confirm(task, bound_to(view, service, task), &filter);
             }
-            round.place(free, &filter);
+            let followers = service.filter(|_| claim == Claim::Succeeds).map(|it| round.demands.followers(it));
+            round.place(free, &filter, followers.unwrap_or_default());
         }
         let Round { taken, decision, .. } = round;
         self.survey.doubt(taken);
         decision
     }
+}
+
+/// Who is placed before whom: the room that a task leaves is for the next in its place, however long others have waited.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Claim {
+    HasVolumes,
+    Succeeds,
+    None,
+}
+
+/// The tasks that want a node, in groups of equal ones, in their order.
+fn pending(view: &View) -> BTreeMap<(Claim, &ServiceId, u64), Vec<&Task>> {
+    let (mut groups, mut left) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
+    for task in view.unassigned().filter(|task| task.state() == TaskState::Pending && task.is_wanted()) {
+        let left: &BTreeSet<_> = left.entry(&task.service_id).or_insert_with(|| {
+            let former = view.tasks_of_service(&task.service_id).filter(|it| !it.is_wanted() && it.has_started());
+            former.filter(|it| it.job_iteration.is_none()).map(|it| it.place()).collect()
+        });
+        let claim = match view.services().get(&task.service_id).and_then(|service| service.volume_node(task.slot)) {
+            Some(_) => Claim::HasVolumes,
+            None if left.contains(&task.place()) => Claim::Succeeds,
+            None => Claim::None,
+        };
+        groups.entry((claim, &task.service_id, task.spec_version)).or_default().push(task);
+    }
+    groups
 }
 
 /// One call: what is known, what was decided.
@@ -124,10 +147,12 @@ impl Round<'_> {
         }
     }
 
-    fn place(&mut self, mut tasks: Vec<&Task>, filter: &Filter) {
+    /// The `followers` have come to be beside the tasks that these replace, and are no reason to go to an emptier node.
+    fn place(&mut self, mut tasks: Vec<&Task>, filter: &Filter, followers: Vec<ServiceId>) {
         let Some(first) = tasks.first() else { return };
         let merits = self.hearsay.map(|heard| heard(&first.spec.container.image)).unwrap_or_default();
-        let taste = taste(&self.demands, first, merits);
+        let mut taste = taste(&self.demands, first, merits);
+        taste.pulls.extend((!followers.is_empty()).then_some(Pull { services: followers, weight: 1 }));
         let mut queue = rank::Queue::new(first, self.nodes, filter, taste);
         tasks.sort_by(|a, b| (a.slot, &a.id).cmp(&(b.slot, &b.id)));
         let mut reason = None;

@@ -3,8 +3,8 @@
 use super::*;
 use crate::brain::Brain;
 use crate::model::{
-    Mode, NodeAvailability, Overlap, ReplicatedJob, RestartCondition, RestartPolicy, Schedule, ServiceSpec, Task,
-    TaskState,
+    DependencyCondition, Mode, NodeAvailability, Overlap, ReplicatedJob, RestartCondition, RestartPolicy, Schedule,
+    ServiceSpec, Task, TaskState,
 };
 use crate::orchestrator::Orchestrator;
 
@@ -193,4 +193,19 @@ fn a_run_that_is_lost_with_its_node_has_failed() {
     world.ticks(10);
     let runs = crate::control::runs(&world.view, &world.view.services()["c"]);
     assert_eq!((runs[0].state(), runs[0].err.as_str()), (TaskState::Failed, "its node was lost"));
+}
+
+#[test]
+fn runs_that_wait_for_another_service_are_missed_and_do_not_pile_up() {
+    let mut world = World::new(1, 0);
+    world.set_fate("ill", Fate::NeverReady);
+    world.add_service("db", replicated(1, "ill")).unwrap();
+    until_second(&mut world, 30);
+    world
+        .add_service("c", order::after(every_minute("x", Overlap::Allow), "db", DependencyCondition::Healthy))
+        .unwrap();
+    world.ticks(3 * 60);
+    assert_eq!(world.view.tasks_of_service("c").filter(|task| task.is_wanted()).count(), 1);
+    let runs = crate::control::runs(&world.view, &world.view.services()["c"]);
+    assert!(runs[1].state() == TaskState::Missed && runs[1].err.contains("db"), "{runs:?}");
 }

@@ -212,7 +212,7 @@ impl Machine {
             healthy: (self.fate(&known.image) != Fate::NeverReady).then_some(!known.sick),
             container: ContainerStatus {
                 container_id: format!("c-{task}"),
-                pid: 7,
+                pid: if known.running { 7 } else { 0 },
                 exit_code: known.exit_code,
                 ..ContainerStatus::default()
             },

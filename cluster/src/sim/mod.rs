@@ -35,6 +35,8 @@ mod live;
 #[cfg(test)]
 mod mixed;
 #[cfg(test)]
+mod moves;
+#[cfg(test)]
 mod order;
 #[cfg(test)]
 mod placement;
@@ -42,6 +44,8 @@ mod placement;
 mod services;
 #[cfg(test)]
 mod single;
+#[cfg(test)]
+mod together;
 #[cfg(test)]
 mod tunnels;
 #[cfg(test)]

@@ -5,7 +5,7 @@ use crate::model::{
     Dependency, DependencyCondition, Mode, ReplicatedJob, ServiceSpec, TaskState, UpdateConfig, UpdateOrder,
 };
 
-fn after(mut spec: ServiceSpec, service: &str, condition: DependencyCondition) -> ServiceSpec {
+pub(super) fn after(mut spec: ServiceSpec, service: &str, condition: DependencyCondition) -> ServiceSpec {
     spec.after.push(Dependency { service: service.into(), condition: condition.into() });
     spec
 }

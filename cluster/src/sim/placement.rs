@@ -546,3 +546,28 @@ fn scaling_down_frees_nodes_where_tasks_are_packed() {
     world.ticks(8);
     assert!(on(&world, "s").into_values().eq([3]), "{:?}", on(&world, "s"));
 }
+
+#[test]
+fn who_waits_takes_no_place_from_a_task_that_is_replaced() {
+    let mut world = World::new(2, 0);
+    world.add_service("db", replicated(1, "x")).unwrap();
+    world.ticks(5);
+    let apart = Placement { constraints: vec!["service!=db".into()], ..Placement::default() };
+    world.add_service("agent", ServiceSpec { mode: Mode::Global, ..placed(replicated(1, "x"), apart) }).unwrap();
+    world.ticks(5);
+    world.update_service("db", image("y")).unwrap();
+    world.ticks(30);
+    assert_eq!(world.images("db"), BTreeMap::from([("y".into(), 1)]));
+}
+
+#[test]
+fn an_update_leaves_no_follower_alone() {
+    let mut world = World::new(2, 0);
+    world.add_service("db", replicated(1, "x")).unwrap();
+    let beside = Placement { constraints: vec!["service==db".into()], ..Placement::default() };
+    world.add_service("s", placed(replicated(1, "x"), beside)).unwrap();
+    world.ticks(8);
+    world.update_service("db", image("y")).unwrap();
+    world.ticks(20);
+    assert_eq!(on(&world, "db"), on(&world, "s"));
+}

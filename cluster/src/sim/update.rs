@@ -562,3 +562,43 @@ fn a_rollback_that_has_failed_costs_no_more_tasks() {
     world.update_service("s", |_| {}).unwrap();
     assert_eq!(watch(&mut world, 60), 3);
 }
+
+#[test]
+fn start_first_goes_on_when_the_new_tasks_node_is_lost() {
+    let mut world = World::new(3, 0);
+    world.set_fate("v2", Fate::NeverReady);
+    let config = UpdateConfig { order: UpdateOrder::StartFirst, ..one_by_one() };
+    world.add_service("s", with_update(replicated(2, "v1"), config)).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(5);
+    let new = world.view.tasks_of_service("s").find(|task| task.spec.container.image == "v2").unwrap().clone();
+    world.cut(&new.node_id);
+    world.set_fate("v2", Fate::Runs);
+    assert_eq!(watch(&mut world, 60), 2);
+    assert_eq!(update_state(&world), UpdateState::Completed);
+}
+
+#[test]
+fn what_a_paused_update_could_not_start_relieves_nobody() {
+    let nowhere: fn(&mut ServiceSpec) = |spec| spec.task.placement.constraints = vec!["node.hostname==none".into()];
+    let drain: fn(&mut World, &str) = |world, node| world.set_availability(node, NodeAvailability::Drain).unwrap();
+    for change in [nowhere, |spec| image("ill")(spec)] {
+        for trouble in [drain, World::cut] {
+            let mut world = World::new(2, 0);
+            world.set_fate("ill", Fate::NeverReady);
+            let config =
+                UpdateConfig { order: UpdateOrder::StartFirst, progress_deadline_ns: 5 * SECOND, ..one_by_one() };
+            world.add_service("s", with_update(replicated(1, "v1"), config)).unwrap();
+            world.ticks(6);
+            world.update_service("s", change).unwrap();
+            world.ticks(20);
+            assert_eq!(update_state(&world), UpdateState::Paused);
+            let node = world.up("s")[0].node_id.clone();
+            trouble(&mut world, &node);
+            world.ticks(20);
+            assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 1)]));
+            assert_ne!(world.up("s")[0].node_id, node);
+        }
+    }
+}

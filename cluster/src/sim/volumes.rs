@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::api::{MountType, ObjectKind};
-use crate::model::{Cluster, Mount, NodeAvailability, ServiceSpec, UpdateConfig};
+use crate::model::{Cluster, Mount, NodeAvailability, ServiceSpec, UpdateConfig, UpdateOrder};
 use crate::store::{remove, update};
 
-fn stateful(replicas: u64) -> ServiceSpec {
+pub(super) fn stateful(replicas: u64) -> ServiceSpec {
     let mut mount = Mount { source: "data".into(), target: "/data".into(), ..Mount::default() };
     mount.set_type(MountType::Volume);
     let mut spec = replicated(replicas, "db");
@@ -127,4 +127,62 @@ fn a_task_that_was_let_go_keeps_to_what_it_has_written_since() {
     world.ticks(2);
     assert_ne!(places(&world)[&1], home);
     assert_eq!(world.view.services()["s"].volume_nodes, places(&world));
+}
+
+#[test]
+fn an_update_stops_no_task_whose_node_would_not_take_the_next() {
+    for availability in [NodeAvailability::Pause, NodeAvailability::Drain] {
+        let mut world = world_of(2, 2);
+        let home = places(&world);
+        let config = UpdateConfig { parallelism: 1, max_unavailable: Some(0), ..UpdateConfig::default() };
+        world.update_service("s", |spec| spec.update = Some(config)).unwrap();
+        world.set_availability(&home[&1], availability).unwrap();
+        world.update_service("s", image("db2")).unwrap();
+        world.ticks(20);
+        assert_eq!(world.images("s"), BTreeMap::from([("db".into(), 1), ("db2".into(), 1)]));
+        assert!(world.up("s").iter().all(|task| task.waits_out.is_empty() == (task.slot == 2)));
+        world.set_availability(&home[&1], NodeAvailability::Active).unwrap();
+        world.ticks(20);
+        assert_eq!((places(&world), world.images("s")), (home, BTreeMap::from([("db2".into(), 2)])));
+    }
+}
+
+#[test]
+fn a_spare_node_is_no_room_for_a_task_that_keeps_to_its_volume() {
+    let mut world = World::new(3, 0);
+    let mut spec = stateful(2);
+    spec.task.placement.max_replicas_per_node = 1;
+    spec.update = Some(UpdateConfig { parallelism: 1, order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+    world.add_service("s", spec).unwrap();
+    world.ticks(8);
+    world.update_service("s", image("db2")).unwrap();
+    world.ticks(40);
+    assert_eq!(world.images("s"), BTreeMap::from([("db2".into(), 2)]));
+}
+
+#[test]
+fn no_other_task_takes_the_room_at_a_volume() {
+    let mut world = world_of(1, 1);
+    world.update_service("s", |spec| spec.task.placement.max_replicas_per_node = 1).unwrap();
+    world.update_service("s", scale(2)).unwrap();
+    world.ticks(20);
+    world.update_service("s", scale(3)).unwrap();
+    world.cut("node0");
+    world.ticks(10);
+    world.heal("node0");
+    world.ticks(10);
+    assert_eq!(places(&world), BTreeMap::from([(1, "node0".into())]));
+}
+
+#[test]
+fn an_update_completes_without_the_slots_whose_volumes_are_away() {
+    let mut world = world_of(3, 3);
+    let home = places(&world);
+    world.set_availability(&home[&3], NodeAvailability::Drain).unwrap();
+    world.cut(&home[&2]);
+    world.ticks(10);
+    world.update_service("s", image("db2")).unwrap();
+    world.ticks(40);
+    assert_eq!(world.images("s"), BTreeMap::from([("db2".into(), 1)]));
+    assert!(!world.view.services()["s"].phase().is_active());
 }

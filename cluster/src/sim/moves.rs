@@ -1,0 +1,86 @@
+//! Updates that take a service to other networks or ports, while its old tasks serve.
+
+use super::*;
+use crate::model::{NodeAvailability, Service, ServiceSpec, UpdateConfig, UpdateState};
+
+/// Three tasks on the network `a`, with the port 8080.
+fn serving(canary: u64) -> World {
+    let mut world = World::new(3, 0);
+    world.add_network("a", false);
+    world.set_fate("ill", Fate::NeverReady);
+    world.set_fate("bad", Fate::FailsToStart);
+    let update = Some(UpdateConfig { parallelism: 1, canary, ..UpdateConfig::default() });
+    world.add_service("s", ServiceSpec { update, ..published(on_network(replicated(3, "v1"), "a"), 8080) }).unwrap();
+    world.ticks(8);
+    world
+}
+
+fn change(world: &mut World, change: impl Fn(&mut ServiceSpec)) {
+    world.update_service("s", change).unwrap();
+    world.ticks(20);
+}
+
+fn service(world: &World) -> &Service {
+    &world.view.services()["s"]
+}
+
+#[test]
+fn a_service_keeps_its_address_where_its_old_tasks_serve() {
+    let mut world = serving(1);
+    let before = service(&world).virtual_ips().to_vec();
+    change(&mut world, |spec| spec.task.networks.clear());
+    assert_eq!(service(&world).virtual_ips(), before);
+    world.promote_service("s").unwrap();
+    world.ticks(40);
+    assert_eq!(service(&world).virtual_ips(), &before[..1]);
+}
+
+#[test]
+fn a_second_update_leaves_old_tasks_their_own_port() {
+    let mut world = serving(0);
+    change(&mut world, |spec| (spec.task.container.image, spec.endpoint.ports[0].target_port) = ("ill".into(), 90));
+    change(&mut world, |spec| spec.task.force_update += 1);
+    let targets: Vec<_> = world.up("s").iter().map(|task| task.endpoint.ports[0].target_port).collect();
+    assert_eq!(targets, [80, 80]);
+}
+
+#[test]
+fn a_paused_update_keeps_the_network_of_its_way_back() {
+    let mut world = serving(0);
+    change(&mut world, |spec| (spec.task.container.image, spec.task.networks) = ("bad".into(), Vec::new()));
+    assert_eq!(service(&world).update_state(), UpdateState::Paused);
+    assert!(service(&world).needs_network("a"));
+}
+
+#[test]
+fn a_port_stays_that_was_changed_beside_a_move_which_is_aborted() {
+    let mut world = serving(1);
+    change(&mut world, |spec| spec.task.networks.clear());
+    change(&mut world, |spec| spec.endpoint.ports[0].published_port = 9090);
+    world.abort_service("s").unwrap();
+    world.ticks(20);
+    assert_eq!(Vec::from_iter(service(&world).allocated_ports().iter().map(|port| port.published_port)), [9090]);
+}
+
+#[test]
+fn a_port_that_only_the_update_serves_goes_with_it() {
+    let mut world = serving(1);
+    let before = service(&world).spec.endpoint.clone();
+    change(&mut world, |spec| (spec.task.container.image, spec.endpoint.ports[0].target_port) = ("v2".into(), 90));
+    change(&mut world, |spec| spec.endpoint.ports[0].published_port = 9090);
+    world.abort_service("s").unwrap();
+    assert_eq!(service(&world).spec.endpoint, before);
+}
+
+#[test]
+fn a_drain_takes_old_tasks_to_where_an_update_that_waits_wants_them() {
+    let mut world = serving(1);
+    world.add_node("node3");
+    change(&mut world, |spec| spec.task.placement.constraints = vec!["node.id==node3".into()]);
+    assert_eq!(service(&world).update_state(), UpdateState::Canary);
+    for node in ["node0", "node1", "node2"] {
+        world.set_availability(node, NodeAvailability::Drain).unwrap();
+    }
+    world.ticks(40);
+    assert_eq!(Vec::from_iter(world.running().into_values()), ["node3"; 3]);
+}
