@@ -13,6 +13,18 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType, ipproto};
 use skep_tests::namespace::Namespace;
 use skep_tests::{Lab, Node, program, swarm, wait_until};
 
+#[test]
+fn a_balancer_without_its_round_robin_is_not_chosen() {
+    let lab = Lab::new(1).unwrap();
+    let chosen = || lab.node(1).skep(&["info", "--format", "{{.LoadBalancer}}"]);
+    let module = program::tool(&["find", "/lib/modules/", "-name", "ip_vs_rr.ko"]).unwrap();
+    program::tool(&["rmmod", "ip_vs_rr"]).unwrap();
+    fs::rename(module.trim(), "/aside").unwrap();
+    let without = chosen();
+    fs::rename("/aside", module.trim()).unwrap();
+    assert_eq!([without.ok(), chosen().ok()], ["nftables", "ipvs"]);
+}
+
 /// As on a machine that is newly installed, and has no firewall.
 #[test]
 fn a_first_swarm_needs_no_module_to_be_loaded() {

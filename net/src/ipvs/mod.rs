@@ -3,9 +3,13 @@
 //! Used by observe and apply where the kernel has it. Only what the load balancer needs: virtual
 //! services found by firewall mark, with backends reached by NAT.
 
+mod trial;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
+
+pub(crate) use trial::is_usable;
 
 use crate::intent::Balance;
 use crate::netlink::socket::errno;

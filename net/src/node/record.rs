@@ -15,7 +15,7 @@ use crate::net::Net;
 use crate::netlink::route;
 use crate::results::Backend;
 use crate::state::{self, NodeRecord, State};
-use crate::{ipam, names, sysctl};
+use crate::{ipam, ipvs, names};
 
 /// MTU taken for the underlay when no link holds the data-path address, in octets.
 const USUAL_MTU: u32 = 1500;
@@ -48,23 +48,13 @@ impl Net {
     /// Which load balancer this node uses: the one that was chosen, or else IPVS if the kernel has it.
     pub fn load_balancer(&self) -> Backend {
         let in_use = self.node().ok().flatten().map(|record| record.backend);
-        self.balancer(in_use, &mut Linux::new(&self.paths))
+        self.balancer(in_use)
     }
 
     /// The one in use stays, unless another is chosen: with it go all connections.
-    fn balancer(&self, in_use: Option<Backend>, linux: &mut Linux) -> Backend {
-        if let Some(known) = self.chosen_balancer.or(in_use) {
-            return known;
-        }
-        match linux.ipvs_family() {
-            // Without that (CONFIG_IP_VS_NFCT) no rule translates what IPVS passes on, and answers miss the balancer.
-            Ok(Some(_)) if sysctl::read("net/ipv4/vs/conntrack").is_ok() => Backend::Ipvs,
-            Ok(_) => Backend::Nftables,
-            Err(failure) => {
-                tracing::warn!(%failure, "asking the kernel for IPVS");
-                Backend::Nftables
-            }
-        }
+    fn balancer(&self, in_use: Option<Backend>) -> Backend {
+        let best = || if ipvs::is_usable() { Backend::Ipvs } else { Backend::Nftables };
+        self.chosen_balancer.or(in_use).unwrap_or_else(best)
     }
 
     /// The record for an intent: what was chosen `before` stays.
@@ -92,7 +82,7 @@ impl Net {
                 Some(_) => Some(held.map_or_else(|| mesh_address(state), Ok)?),
                 None => None,
             },
-            backend: self.balancer(before.map(|record| record.backend), linux),
+            backend: self.balancer(before.map(|record| record.backend)),
             mesh_entries: mesh_entries(&intent),
             intent,
         })
