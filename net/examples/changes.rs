@@ -2,7 +2,6 @@
 //! each: netlink messages and time, the medians of some changes. Needs root; keeps to a network namespace of its own.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "a program of its own")]
 
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ const OTHER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 struct Overlay {
     id: NetworkId,
     first: u32,
+    ingress: bool,
 }
 
 impl Overlay {
@@ -30,7 +30,7 @@ impl Overlay {
         Ipv4Addr::from(self.first + number)
     }
 
-    fn intent(&self, ingress: bool) -> Result<OverlayIntent, Box<dyn Error>> {
+    fn intent(&self) -> Result<OverlayIntent, Box<dyn Error>> {
         Ok(OverlayIntent {
             id: self.id.clone(),
             name: self.id.to_string(),
@@ -38,9 +38,9 @@ impl Overlay {
             ipv6_subnet: None,
             gateway: self.address(1),
             more_subnets: Vec::new(),
-            vni: 4096 + u32::from(ingress),
-            ingress,
-            keeps_source: ingress,
+            vni: 4096 + u32::from(self.ingress),
+            ingress: self.ingress,
+            keeps_source: self.ingress,
             mtu: None,
             internal: false,
             encrypted: false,
@@ -49,35 +49,31 @@ impl Overlay {
     }
 }
 
-/// So many services on both networks, each with a published port, and its backends on another node.
-fn intent(networks: &[Overlay; 2], services: u32) -> Result<NodeIntent, Box<dyn Error>> {
-    let mut intent = NodeIntent::new("here", NODE);
-    for (network, ingress) in networks.iter().zip([false, true]) {
-        intent.networks.push(network.intent(ingress)?);
-        for service in 0..services {
-            let port = PublishedPort {
-                host_ip: None,
-                published: u16::try_from(10_000 + service)?,
-                target: 80,
-                protocol: PortProtocol::Tcp,
-                masquerade: false,
-            };
-            intent.services.insert(ServiceIntent {
-                id: service_id(service)?,
-                name: format!("service-{service}"),
-                aliases: Vec::new(),
-                network: network.id.clone(),
-                vip: Some(network.address(256 + service)),
-                balance: Balance::default(),
-                idle_seconds: None,
-                ports: if ingress { vec![port] } else { Vec::new() },
-            });
-            for backend in 0..BACKENDS {
-                intent.endpoints.insert(endpoint(network, service, 4096 + service * BACKENDS + backend)?);
-            }
+/// Adds a service on both networks, with a published port, and its backends on another node.
+fn add_service(intent: &mut NodeIntent, networks: &[Overlay; 2], service: u32) -> Result<(), Box<dyn Error>> {
+    for network in networks {
+        let port = PublishedPort {
+            host_ip: None,
+            published: u16::try_from(10_000 + service)?,
+            target: 80,
+            protocol: PortProtocol::Tcp,
+            masquerade: false,
+        };
+        intent.services.insert(ServiceIntent {
+            id: service_id(service)?,
+            name: format!("service-{service}"),
+            aliases: Vec::new(),
+            network: network.id.clone(),
+            vip: Some(network.address(256 + service)),
+            balance: Balance::default(),
+            idle_seconds: None,
+            ports: if network.ingress { vec![port] } else { Vec::new() },
+        });
+        for backend in 0..BACKENDS {
+            intent.endpoints.insert(endpoint(network, service, 4096 + service * BACKENDS + backend)?);
         }
     }
-    Ok(intent)
+    Ok(())
 }
 
 /// As long as a swarm's.
@@ -100,19 +96,16 @@ fn endpoint(network: &Overlay, service: u32, number: u32) -> Result<Arc<OverlayE
 fn main() -> Result<(), Box<dyn Error>> {
     unshare(CloneFlags::CLONE_NEWNET)?;
     let networks = [
-        Overlay { id: NetworkId::new("app")?, first: Ipv4Addr::new(10, 1, 0, 0).into() },
-        Overlay { id: NetworkId::new("ingress")?, first: Ipv4Addr::new(10, 2, 0, 0).into() },
+        Overlay { id: NetworkId::new("app")?, first: Ipv4Addr::new(10, 1, 0, 0).into(), ingress: false },
+        Overlay { id: NetworkId::new("ingress")?, first: Ipv4Addr::new(10, 2, 0, 0).into(), ingress: true },
     ];
     println!("{:>9} {:>22} {:>22} {:>22}", "services", "a backend more", "a backend less", "a service more");
     for services in [10, 100, 1000] {
         let directory = tempfile::tempdir_in("/var/tmp")?;
         let net = Net::open(NetPaths::new(directory.path().join("root"), directory.path().join("run")))?;
-        // The services that come later wait here.
-        let all = intent(&networks, services + CHANGES)?;
-        let ids = (0..services).map(service_id).collect::<Result<BTreeSet<_>, _>>()?;
-        let mut intent = all.clone();
-        intent.services.retain(|service| ids.contains(&service.id));
-        intent.endpoints.retain(|endpoint| endpoint.service.as_ref().is_some_and(|id| ids.contains(id)));
+        let mut intent = NodeIntent::new("here", NODE);
+        intent.networks = networks.iter().map(Overlay::intent).collect::<Result<_, _>>()?;
+        (0..services).try_for_each(|service| add_service(&mut intent, &networks, service))?;
         if let Some(failure) = net.apply_node(&intent)?.failures.into_iter().next() {
             return Err(failure.error.into());
         }
@@ -128,12 +121,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             }
             Ok(())
         })?;
-        let service = cost(&net, &mut intent, |intent, change| {
-            let id = service_id(services + change)?;
-            intent.services.extend(all.services.iter().filter(|service| service.id == id).cloned());
-            intent.endpoints.extend(all.endpoints.iter().filter(|it| it.service.as_ref() == Some(&id)).cloned());
-            Ok(())
-        })?;
+        let service = cost(&net, &mut intent, |intent, change| add_service(intent, &networks, services + change))?;
         println!("{services:>9} {more:>22} {less:>22} {service:>22}");
         net.teardown_node()?;
     }

@@ -5,12 +5,15 @@
 //! hold all that has changed since, so that whoever has read earlier ones only reads them again.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::marker::PhantomData;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_common::files::{load, remove_replaced};
+use serde_json::value::{RawValue, to_raw_value};
+use skep_common::files::{FileError, load, remove_replaced};
 
 use crate::error::Result;
 use crate::files;
@@ -67,8 +70,30 @@ struct Written<E, O> {
 #[derive(Debug)]
 pub(crate) struct Amended<K, V, L = (), W = ()> {
     stamp: Option<Stamp>,
-    entries: BTreeMap<K, Option<V>>,
-    others: BTreeMap<L, Option<W>>,
+    entries: Texts<K, V>,
+    others: Texts<L, W>,
+}
+
+/// Amendments as they are written: all of them with each change, which should cost no more than a copy.
+#[derive(Debug)]
+struct Texts<K, V>(BTreeMap<K, Box<RawValue>>, PhantomData<V>);
+
+impl<K: Ord + Serialize, V: Serialize> Texts<K, V> {
+    fn new() -> Self {
+        Self(BTreeMap::new(), PhantomData)
+    }
+
+    fn add(&mut self, amendments: Vec<Amendment<K, V>>) -> io::Result<()> {
+        for amendment in amendments {
+            let text = to_raw_value(&amendment)?;
+            self.0.insert(amendment.0, text);
+        }
+        Ok(())
+    }
+
+    fn all(&self) -> Vec<&RawValue> {
+        self.0.values().map(AsRef::as_ref).collect()
+    }
 }
 
 impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> Amended<K, V, L, W> {
@@ -85,7 +110,7 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> Amended
         } else {
             files::store_news(path, whole)?;
         }
-        Ok(Self { stamp: Stamp::of(path), entries: BTreeMap::new(), others: BTreeMap::new() })
+        Ok(Self { stamp: Stamp::of(path), entries: Texts::new(), others: Texts::new() })
     }
 
     /// Has the file say `whole`, which has `length` entries and differs by `changes` from what it says now.
@@ -103,13 +128,12 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> Amended
         if entries.is_empty() && others.is_empty() {
             return Ok(());
         }
-        self.entries.extend(entries);
-        self.others.extend(others);
-        let pays = length >= LARGE && self.entries.len() + self.others.len() <= length / SHARE;
+        self.entries.add(entries).and(self.others.add(others)).map_err(FileError::context("write", path))?;
+        let pays = length >= LARGE && self.entries.0.len() + self.others.0.len() <= length / SHARE;
         let Some(amends) = self.stamp.filter(|_| pays && self.is_at(path)) else {
             return Self::store(path, whole).map(|stored| *self = stored);
         };
-        let written = Written { amends, entries: self.entries.iter().collect(), others: self.others.iter().collect() };
+        let written = Written { amends, entries: self.entries.all(), others: self.others.all() };
         files::store_volatile(&amendments_of(path), &written)
     }
 
@@ -120,7 +144,7 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> Amended
 
     /// Whether it says everything by itself.
     pub(crate) fn is_whole(&self) -> bool {
-        self.entries.is_empty() && self.others.is_empty()
+        self.entries.0.is_empty() && self.others.0.is_empty()
     }
 }
 

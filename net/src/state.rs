@@ -135,8 +135,15 @@ pub(crate) fn assign_marks(before: Option<&NodeRecord>, services: &KeyedSet<Serv
         }
     }
     if !new.is_empty() {
-        let used: BTreeSet<u32> = marks.values().copied().collect();
-        marks.extend(new.into_iter().zip((FIRST_MARK..).filter(|mark| !used.contains(mark))));
+        // Among so many, enough are free.
+        let mut is_free = vec![true; marks.len() + new.len()];
+        for mark in marks.values() {
+            if let Some(is_free) = is_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
+                *is_free = false;
+            }
+        }
+        let free = (FIRST_MARK..).zip(is_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
+        marks.extend(new.into_iter().zip(free));
     }
     marks
 }
