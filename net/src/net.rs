@@ -470,7 +470,11 @@ impl Net {
             scope.remove(&Place::Named(names::sandbox_namespace(&record.intent.id)));
         }
         let joined: Vec<Place> = desired.places.keys().filter(|place| is_overlay(place)).cloned().collect();
-        let observed = self.observe(state, shared, &mut desired, scope, linux)?;
+        let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
+        // Who asks for the same again may have been killed before the routes.
+        if let Some(previous) = previous.filter(|previous| previous.intent != record.intent) {
+            leave_way_out(previous, &mut observed, &desired);
+        }
         if let Some(place) = joined.iter().find(|place| !observed.places.contains_key(place)) {
             return Err(Error::OverlayNotHere { network: place.to_string() });
         }
@@ -616,4 +620,24 @@ fn keep_shared(scope: &Scope, desired: &mut Plan) {
 
 fn is_overlay(place: &Place) -> bool {
     matches!(place, Place::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
+}
+
+/// A container may have led its traffic elsewhere, through a tunnel say: a default route that it has had is not made again, unless
+/// its link is.
+fn leave_way_out(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
+    let own = Place::Named(names::sandbox_namespace(&previous.intent.id));
+    let Some((seen, wanted)) = observed.places.get_mut(&own).zip(desired.places.get(&own)) else { return };
+    for route in wanted.routes.iter().filter(|route| route.destination.prefix_len() == 0) {
+        let leg = previous.sandbox.endpoints.iter().find(|leg| leg.interface == route.link);
+        let led_out = leg.is_some_and(|leg| match route.destination.addr().is_ipv4() {
+            true => leg.default_route,
+            false => leg.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route),
+        });
+        let is_whole = seen.links.get(&route.link).is_some_and(|link| link.up)
+            && wanted.addresses.difference(&seen.addresses).all(|(link, _)| *link != route.link);
+        if led_out && is_whole {
+            seen.routes.retain(|other| other.destination != route.destination);
+            seen.routes.insert(route.clone());
+        }
+    }
 }

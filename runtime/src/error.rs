@@ -87,6 +87,9 @@ pub enum Error {
          `skep service update --force`"
     )]
     FilesMissing(String),
+    /// A task's container that has run is to run again, beside the one that takes its place.
+    #[error("container {0} is a task of the swarm, which runs once: `skep service update --force` has it replaced")]
+    TaskRunsOnce(String),
     /// `start` of a paused container.
     #[error("cannot start a paused container, try unpause instead")]
     StartPaused,
@@ -306,6 +309,7 @@ impl Error {
             | Self::NotPaused(_)
             | Self::StartPaused
             | Self::FilesMissing(_)
+            | Self::TaskRunsOnce(_)
             | Self::Restarting(_) => ErrorKind::Conflict,
             // The archive's fault, or what is there does not fit it.
             Self::Copy { source, .. }

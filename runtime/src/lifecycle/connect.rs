@@ -118,6 +118,7 @@ impl Runtime {
             }
         }
         self.renew_hosts(record, &joined, &old)?;
+        self.renew_links(record, &joined);
         self.renew_name_server(record, &joined)
     }
 
@@ -152,7 +153,8 @@ impl Runtime {
         self.net().redirect_dns(&SandboxId::new(&record.id)?, ports)?;
         if !has_server {
             let path = paths.resolv_conf();
-            if shared_files::read(&path)?.is_some_and(|text| text == self.resolv_conf(record, false)) {
+            let given = launch.resolv_conf.unwrap_or_else(|| self.resolv_conf(record, false));
+            if shared_files::read(&path)? == Some(given) {
                 std::fs::write(&path, self.resolv_conf(record, true)).map_err(Error::file("write", &path))?;
             }
         }

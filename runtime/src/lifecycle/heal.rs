@@ -157,7 +157,12 @@ impl Runtime {
         }
         let (mut failed, mut waiting) = (Vec::new(), Vec::new());
         let wanted = self.recovery_plan(&boot)?;
-        for record in need::in_order(self.records()?) {
+        let mut records = self.records()?;
+        // Who takes any address would take those that others have asked for.
+        records.sort_by_key(|record| {
+            !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
+        });
+        for record in need::in_order(records) {
             if let Err(error) = self.revive(&record, &boot, &wanted, &mut waiting) {
                 failed.push((record, error));
             }

@@ -31,6 +31,9 @@ pub(crate) struct Launch {
     pub(crate) joined: Vec<ProcessId>,
     pub(crate) restart: RestartPolicy,
     pub(crate) auto_remove: bool,
+    /// It is one of the swarm's.
+    #[serde(default)]
+    pub(crate) is_task: bool,
     pub(crate) stdin_open: bool,
     pub(crate) stdin_once: bool,
     /// Number of the signal that asks it to stop.
@@ -43,6 +46,9 @@ pub(crate) struct Launch {
     /// The name server at 127.0.0.11, for networks whose containers have names.
     #[serde(default)]
     pub(crate) dns: Option<DnsSettings>,
+    /// The resolv.conf that it was given without one: the machine's may be another by the time that it gets one.
+    #[serde(default)]
+    pub(crate) resolv_conf: Option<String>,
     /// Published ports, as they are on the host.
     #[serde(default)]
     pub(crate) ports: Vec<HostPort>,

@@ -5,11 +5,11 @@
 
 use std::net::IpAddr;
 
-use skep_net::SandboxId;
+use skep_net::{Endpoint, SandboxId};
 
 use crate::error::{Error, Result};
 use crate::files;
-use crate::lifecycle::network::wanted_endpoints;
+use crate::lifecycle::network::{Joined, wanted_endpoints};
 use crate::lifecycle::{hosts, shared_files};
 use crate::records::config::{ContainerConfig, ContainerRecord, EndpointConfig, Link, NetworkMode};
 use crate::runtime::Runtime;
@@ -109,8 +109,12 @@ impl Runtime {
     }
 
     /// Tells those that are linked to a container where it is now. None of them keeps it from starting.
-    pub(crate) fn renew_links(&self, record: &ContainerRecord, address: IpAddr) {
+    pub(crate) fn renew_links(&self, record: &ContainerRecord, joined: &Joined) {
         let Ok(entries) = std::fs::read_dir(self.paths(&record.id).linked_from()) else { return };
+        let is_default =
+            |leg: &&Endpoint| self.net().networks().get(leg.network.as_str()).is_ok_and(|it| it.is_predefined());
+        let mut legs = joined.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
+        let Some(address) = legs.find(is_default).map(|leg| leg.address.addr().into()) else { return };
         for id in entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()) {
             if let Err(error) = self.renew_link(&id, record, address) {
                 tracing::warn!(container.id = %id, %error, "not told where a container is that it is linked to");

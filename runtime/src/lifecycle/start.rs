@@ -105,9 +105,12 @@ impl Runtime {
             return Ok(Launched::default());
         }
         Verb::Start.require(status, name_or_id)?;
-        let (record, _) = self.load(&id)?.ok_or_else(missing)?;
+        let (record, state) = self.load(&id)?.ok_or_else(missing)?;
         if record.config.memory_files.len() != contents.len() {
             return Err(Error::FilesMissing(name_or_id.to_owned()));
+        }
+        if record.is_task() && state.started_at.is_some() {
+            return Err(Error::TaskRunsOnce(name_or_id.to_owned()));
         }
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");
@@ -197,9 +200,7 @@ impl Runtime {
         let variables: Vec<String> = linked.into_iter().flat_map(|linked| linked.variables).collect();
         let process = &mut launch.container.process;
         process.env = resolve::merge_variables(&process.env, &variables);
-        if let Some(address) = joined.addresses(&record.config).first() {
-            self.renew_links(record, *address);
-        }
+        self.renew_links(record, &joined);
         let sockets = match (&launch.dns, &joined.sandbox) {
             (Some(_), Some(sandbox)) => Some(self.dns_sockets(&record.id, &sandbox.namespace)?),
             _ => None,
@@ -329,6 +330,7 @@ impl Runtime {
             joined: joined_processes,
             restart: config.restart,
             auto_remove: config.auto_remove,
+            is_task: record.is_task(),
             stdin_open: config.stdin_open,
             stdin_once: config.stdin_once,
             stop_signal: signal::parse(&resolved.stop_signal)?,
@@ -336,6 +338,7 @@ impl Runtime {
             health: resolved.health.clone(),
             log: self.log_settings(record)?,
             dns: joined.has_names().then(|| joined.dns_settings(self.net(), config)),
+            resolv_conf: (!joined.has_names()).then(|| self.resolv_conf(record, false)),
             ports: joined.host_ports(|_| true),
             ipv4_ports: joined.host_ports(|port| port.is_for_ipv4_alone(&resolved.ports)),
         })

@@ -191,6 +191,9 @@ impl Runtime {
         if !record.config.memory_files.is_empty() {
             return Err(Error::FilesMissing(name_or_id.to_owned()));
         }
+        if record.is_task() {
+            return Err(Error::TaskRunsOnce(name_or_id.to_owned()));
+        }
         self.stop(&record.id, options)?;
         let warnings = self.start(&record.id)?;
         self.journal().container(&record, "restart", &[]);

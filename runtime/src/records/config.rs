@@ -346,7 +346,15 @@ pub struct ContainerRecord {
     pub mounts: Vec<MountPoint>,
 }
 
+/// The label that says of which of the swarm's tasks a container is.
+pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
+
 impl ContainerRecord {
+    /// Whether the swarm has made it: it lives once, and another takes its place.
+    pub fn is_task(&self) -> bool {
+        self.resolved.labels.contains_key(TASK_LABEL)
+    }
+
     /// Names of the networks that the container is, or will be, on.
     pub fn network_names(&self) -> Vec<String> {
         let config = &self.config;

@@ -108,6 +108,9 @@ impl Shim {
             kernel::delete(&launch.container)?;
             let record: Option<ContainerRecord> = files::load(&self.place.paths.record())?;
             record.iter().try_for_each(|record| provide_sources(&record.mounts))?;
+            if let Some(path) = super::own_network(&launch) {
+                super::namespaces::renew(path, &self.place.mounts).map_err(Error::file("join the network at", path))?;
+            }
             self.state.restart_count += 1;
             self.begin(launch)
         });

@@ -62,6 +62,7 @@ pub(super) struct Rules {
     /// The only one that may change: `update` asks to read it again.
     pub(super) policy: RestartPolicy,
     pub(super) auto_remove: bool,
+    pub(super) is_task: bool,
     /// Standard input ends when the first client that wrote to it has left.
     pub(super) stdin_once: bool,
     pub(super) stop_signal: i32,
@@ -76,6 +77,7 @@ impl Rules {
         Self {
             policy: launch.restart,
             auto_remove: launch.auto_remove,
+            is_task: launch.is_task,
             stdin_once: launch.stdin_once,
             stop_signal: launch.stop_signal,
             stop_timeout: launch.stop_timeout,

@@ -7,10 +7,12 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::statfs::{NSFS_MAGIC, statfs};
 use skep_net::NetPaths;
 
 use crate::kernel::cgroup::unescape;
@@ -44,6 +46,24 @@ fn release_together(own: Option<&Path>, directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     let Some((path, namespace)) = own else { return Ok(()) };
+    bind(&namespace, path)
+}
+
+/// Mounts at `path` the namespace that is there among the starter's `mounts`, if the one of before is gone: the container whose
+/// network this one is on has been started again.
+pub(super) fn renew(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
+    if statfs(path)?.filesystem_type() == NSFS_MAGIC {
+        return Ok(());
+    }
+    let own = File::open("/proc/self/ns/mnt")?;
+    unshare(CloneFlags::CLONE_FS)?;
+    setns(mounts, CloneFlags::CLONE_NEWNS)?;
+    let namespace = File::open(path);
+    setns(&own, CloneFlags::CLONE_NEWNS)?;
+    bind(&namespace?, path)
+}
+
+fn bind(namespace: &File, path: &Path) -> io::Result<()> {
     let open = format!("/proc/self/fd/{}", namespace.as_raw_fd());
     Ok(mount(Some(open.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }

@@ -27,6 +27,10 @@ impl Shim {
     pub(super) fn on_signals(&mut self) {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             if [libc::SIGTERM, libc::SIGINT, libc::SIGHUP].contains(&(signal.ssi_signo as i32)) {
+                // However well its program ends then, it has not done its work.
+                if self.rules.is_task && !self.is_ending() && self.phase.life().is_some() {
+                    "stopped: its machine went down".clone_into(&mut self.state.error);
+                }
                 // The machine goes down: the container as after `stop`, but to come back at boot.
                 self.going_down = true;
                 self.stop(None, None);

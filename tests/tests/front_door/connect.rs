@@ -515,3 +515,91 @@ fn who_may_do_all_to_his_network_takes_no_address_of_others() {
         node.skep(&["rm", "-f", "victim", "client", "thief"]).ok();
     }
 }
+
+fn sleeper(node: &Node, name: &str, flags: &[&str]) {
+    node.skep(&[&["run", "-d", "--name", name], flags, &["busybox", "sleep", "100000"]].concat()).ok();
+}
+
+#[test]
+fn a_next_life_is_in_the_network_that_the_other_has_now() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    sleeper(node, "vpn", &[]);
+    let run = ["run", "-d", "--name", "app", "--restart", "always", "--network", "container:vpn"];
+    node.skep(&[&run[..], &["busybox", "sh", "-c", "until rm /go; do sleep 0.2; done"]].concat()).ok();
+    node.skep(&["restart", "-t", "0", "vpn"]).ok();
+    node.skep(&["exec", "app", "touch", "/go"]);
+    wait_until(Duration::from_secs(30), "a life with a way out", || {
+        let said = node.skep(&["exec", "app", "ip", "route"]);
+        (said.stdout.contains("default via") && !said.stdout.contains("linkdown")).then_some(()).ok_or(said.to_string())
+    });
+    node.skep(&["rm", "-f", "app", "vpn"]).ok();
+}
+
+#[test]
+fn a_container_keeps_the_way_out_that_it_has_chosen() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "--internal", "back"]).ok();
+    sleeper(node, "first", &["--cap-add", "NET_ADMIN"]);
+    node.skep(&["exec", "first", "ip", "route", "replace", "default", "dev", "eth0"]).ok();
+    for words in ["rename first vpn", "network connect back vpn", "network disconnect back vpn"] {
+        node.skep(&Vec::from_iter(words.split(' '))).ok();
+        assert!(node.skep(&["exec", "vpn", "ip", "route"]).ok().contains("default dev eth0"), "{words}");
+    }
+    node.skep(&["rm", "-f", "vpn"]).ok();
+}
+
+#[test]
+fn a_fixed_address_is_its_owners_after_a_reboot() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "--subnet", "10.71.0.0/24", "app"]).ok();
+    let mut ids = [(); 2].map(|()| node.skep(&["create", "--restart", "always", "busybox", "sleep", "100000"]).ok());
+    ids.sort();
+    node.skep(&["network", "connect", "--ip", "10.71.0.2", "app", &ids[1]]).ok();
+    node.skep(&["network", "connect", "app", &ids[0]]).ok();
+    node.skep(&["start", &ids[1]]).ok();
+    node.skep(&["start", &ids[0]]).ok();
+    node.reboot().unwrap();
+    assert_eq!(node.skep(&["ps", "-q"]).ok().lines().count(), 2);
+    node.skep(&["rm", "-f", &ids[0], &ids[1]]).ok();
+}
+
+#[test]
+fn names_come_with_a_network_though_the_machine_has_other_servers_by_then() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "app"]).ok();
+    sleeper(node, "db", &["--network", "app"]);
+    sleeper(node, "web", &[]);
+    let file = node.home.join("resolv.conf");
+    fs::write(&file, "nameserver 192.0.2.53\n").unwrap();
+    let mut by = std::process::Command::new("/usr/bin/unshare");
+    by.args(["-m", "/bin/sh", "-c", r#"/bin/mount --bind "$0" /etc/resolv.conf && exec "$@""#]).arg(&file);
+    skep_tests::program::run(&mut node.command_by(by, &["network", "connect", "app", "web"])).unwrap().ok();
+    node.skep(&["exec", "web", "timeout", "10", "ping", "-c", "1", "db"]).ok();
+    node.skep(&["rm", "-f", "web", "db"]).ok();
+}
+
+#[test]
+fn a_link_leads_to_where_the_other_is_on_the_default_bridge() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "app"]).ok();
+    sleeper(node, "db", &["--network", "app"]);
+    node.skep(&["network", "connect", "bridge", "db"]).ok();
+    sleeper(node, "web", &["--link", "db"]);
+    let check = || {
+        let at = node.skep(&["inspect", "--format", "{{.NetworkSettings.Networks.bridge.IPAddress}}", "db"]).ok();
+        let hosts = node.skep(&["exec", "web", "cat", "/etc/hosts"]).ok();
+        assert!(hosts.contains(&format!("{at}\tdb ")), "{hosts}");
+    };
+    node.skep(&["restart", "-t", "0", "db"]).ok();
+    check();
+    node.skep(&["network", "disconnect", "bridge", "db"]).ok();
+    sleeper(node, "squatter", &[]);
+    node.skep(&["network", "connect", "bridge", "db"]).ok();
+    check();
+    node.skep(&["rm", "-f", "web", "db", "squatter"]).ok();
+}

@@ -247,7 +247,7 @@ pub(super) fn of_container(record: &ContainerRecord) -> Vec<Lease> {
 
 /// Those that it has by some of its endpoints.
 pub(crate) fn of_endpoints(record: &ContainerRecord, endpoints: &[EndpointConfig]) -> Vec<Lease> {
-    if record.resolved.labels.contains_key(crate::executor::TASK_LABEL) {
+    if record.is_task() {
         return Vec::new();
     }
     let lent = endpoints.iter().filter(|endpoint| is_swarms(endpoint));
@@ -259,8 +259,7 @@ pub(crate) fn is_its_services(engine: &Engine, record: &ContainerRecord, network
     let is_lent = |own: &EndpointConfig| {
         Lease { container: record.id.clone(), network: own.network.clone() }.marker(engine).exists()
     };
-    record.resolved.labels.contains_key(crate::executor::TASK_LABEL)
-        && endpoint(record, network).is_some_and(|own| !is_lent(own))
+    record.is_task() && endpoint(record, network).is_some_and(|own| !is_lent(own))
 }
 
 /// How a container is on an overlay, which the marker of a killed command calls as its user has.

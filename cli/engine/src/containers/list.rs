@@ -8,7 +8,7 @@ use skep_common::files::directory_size;
 use skep_common::port::parse_exposed;
 use skep_image::Reference;
 use skep_net::{BoundPort, PortProtocol};
-use skep_runtime::config::{MountType, NetworkMode};
+use skep_runtime::config::{MountType, NetworkMode, TASK_LABEL};
 use skep_runtime::state::Status;
 use skep_runtime::{ContainerSummary, Runtime};
 
@@ -40,9 +40,6 @@ const FILTERS: [&str; 15] = [
 ];
 const STATES: [&str; 7] = ["created", "restarting", "running", "removing", "paused", "exited", "dead"];
 const HEALTH: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
-
-/// The label of what the swarm runs.
-const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// Which containers are asked for.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

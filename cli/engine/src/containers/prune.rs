@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use skep_common::files::directory_size;
+use skep_runtime::config::TASK_LABEL;
 use skep_runtime::state::Status;
 use skep_runtime::{RemoveOptions, Subject};
 
@@ -52,7 +53,12 @@ impl Engine {
         let mut pruned = PrunedContainers::default();
         for container in runtime.list(true)? {
             let stopped = matches!(container.state.status, Status::Created | Status::Exited | Status::Dead);
+            // A task that is ready waits for its turn, with its image and its volumes.
+            let waits = container.state.status == Status::Created
+                && container.state.error.is_empty()
+                && container.labels.contains_key(TASK_LABEL);
             let wanted = stopped
+                && !waits
                 && until.is_none_or(|until| container.created < until)
                 && request.filters.labels_wanted(&container.labels);
             if !wanted {

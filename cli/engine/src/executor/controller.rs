@@ -360,6 +360,8 @@ fn observed(id: &str, state: &ContainerState, has_health_check: bool, ports: Vec
     let error = match (state.oom_killed, state.error.is_empty()) {
         (true, _) => Some("out of memory".to_owned()),
         (false, false) => Some(state.error.clone()),
+        // The agent that has stopped it for that may have ended before it.
+        (false, true) if state.stopped_by_user && healthy == Some(false) => Some("unhealthy container".to_owned()),
         (false, true) => None,
     };
     Observed {

@@ -40,6 +40,7 @@ use skep_common::at_once;
 use skep_common::limits::NANO_CPUS_PER_CPU;
 use skep_common::procfs::{self, processor_count};
 use skep_net::{Finding, HeldPorts, NodeIntent};
+use skep_runtime::config::TASK_LABEL;
 use skep_runtime::kernel::cgroup;
 use skep_runtime::{RemoveOptions, Runtime, UsageSample};
 use tokio::sync::Notify;
@@ -55,9 +56,6 @@ use crate::docker::swarm::Advertised;
 use crate::error::chain_of;
 use crate::host::{hostname, load_balancer, memory_bytes};
 use turns::Turns;
-
-/// The label by which a task's container is found.
-pub(crate) const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// So many named devices are told of a machine, for every manager keeps them: more than any has.
 const DEVICES_MAX: usize = 1000;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use skep_common::mount_point::same_place;
+use skep_runtime::config::TASK_LABEL;
 
 use super::inventory::There;
 use crate::containers::CreateContainer;
@@ -11,9 +12,6 @@ use crate::containers::mounts::bind;
 use crate::docker::Named;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig, NetworkingConfig};
-
-/// What the swarm's containers are known by.
-const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// Where they have the name of their service.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";

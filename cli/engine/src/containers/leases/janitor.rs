@@ -13,6 +13,7 @@ use skep_cluster::api::{CreateAttachmentRequest, UpdateAttachmentRequest};
 use skep_common::names::short_id;
 use skep_net::NetworkId;
 use skep_runtime::Runtime;
+use skep_runtime::config::TASK_LABEL;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -21,7 +22,6 @@ use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
-use crate::executor::TASK_LABEL;
 use crate::streams;
 
 /// How often all leases are looked at. One that is younger may be of a container that is being made, or about to start.
