@@ -213,3 +213,70 @@ fn who_waits_for_a_service_goes_on_with_another_leader() {
         waiting.join().unwrap().ok();
     });
 }
+
+#[test]
+fn a_service_is_reached_on_a_network_until_its_last_task_has_left_that() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    node.skep(&["network", "create", "-d", "overlay", "--attachable", "old"]).ok();
+    let words = ["service", "create", "-d", "--name", "web", "--replicas", "2", "--network", "name=old,alias=www"];
+    node.skep(&[&words[..], &["--update-canary", "1", "--update-monitor", "1s", "nginx"]].concat()).ok();
+    swarm::wait_running(node, "web", 2);
+    node.skep(&["run", "-d", "--name", "client", "--network", "old", "busybox", "sleep", "100000"]).ok();
+    node.skep(&["service", "update", "--network-rm", "old", "web"]).ok();
+    for address in ["http://web/host", "http://www/host"] {
+        node.skep(&["exec", "client", "timeout", "10", "wget", "-q", "-O", "-", address]).ok();
+    }
+    node.skep(&["service", "promote", "web"]).ok();
+    node.skep(&["rm", "-f", "client"]).ok();
+    node.skep(&["network", "rm", "old"]).ok();
+}
+
+/// A manager and a worker, with services that are soon seen to be stable.
+fn with_services(services: &[&str]) -> Lab {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    for words in services {
+        let words = format!("service create --update-monitor 1s --name {words}");
+        lab.node(1).skep(&Vec::from_iter(words.split(' '))).ok();
+    }
+    lab
+}
+
+#[test]
+fn nobody_waits_for_a_task_that_is_passed_over() {
+    let lab = with_services(&["db --replicas 2 --volume-affinity --mount src=data,dst=/data nginx"]);
+    let one = lab.node(1);
+    one.skep(&["node", "update", "--availability", "pause", "node2"]).ok();
+    one.skep(&["service", "update", "--force", "db"]).ok();
+    one.skep(&["node", "update", "--availability", "pause", "node1"]).ok();
+    one.skep(&["service", "update", "--force", "db"]).fails_saying(1, &["takes tasks again"]);
+}
+
+#[test]
+fn nobody_waits_for_a_place_that_gets_no_other_task() {
+    let lab = with_services(&[
+        "each --mode global --constraint node.labels.off!=1 nginx",
+        "done --constraint node.hostname==node2 --restart-condition on-failure busybox true",
+        "once --constraint node.hostname==node2 --restart-condition none nginx",
+    ]);
+    let one = lab.node(1);
+    let touch = |name: &str| one.skep(&["service", "update", "--label-add", "a=b", name]);
+    one.skep(&["node", "update", "--label-add", "off=1", "node2"]).ok();
+    wait_running(one, "each", 1);
+    touch("each").ok();
+    one.skep(&["node", "update", "--availability", "drain", "node2"]).ok();
+    wait_running(one, "once", 0);
+    touch("done").ok();
+    touch("once").fails_saying(1, &["wants no other"]);
+}
+
+#[test]
+fn more_tasks_are_waited_for_beside_a_canary() {
+    let lab = with_services(&["web --replicas 2 --update-canary 1 nginx"]);
+    let one = lab.node(1);
+    one.skep(&["service", "update", "--force", "web"]).ok();
+    one.skep(&["service", "scale", "web=6"]).ok();
+    assert_eq!(swarm::running(one, "web").len(), 6);
+}

@@ -3,7 +3,7 @@
 //! What a task is worth is the managers' own word ([`skep_cluster::model`]). Pure but for the methods of [`Swarm`].
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{RestartCondition, WatchServiceRequest, WatchServiceResponse};
 use skep_cluster::model::{
-    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, NodeId, Place, Service, Task, TaskId, TaskState, UpdateState,
-    is_dirty,
+    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, NodeAvailability, NodeId, Place, Service, Task, TaskId, TaskState,
+    UpdateState, is_dirty,
 };
 use tokio::time::{Instant, Interval, interval};
 
@@ -233,7 +233,7 @@ impl Seen {
             _ => !newest.is_empty(),
         };
         let is_at_rest = !service.spec.mode.is_job() && !service.phase().is_active();
-        has_ended || is_at_rest && are_all_there && newest.values().all(is_well)
+        has_ended || is_at_rest && are_all_there && newest.values().all(is_well) && !are_all_old(service, self)
     }
 }
 
@@ -316,8 +316,13 @@ impl Convergence {
         }
         self.follow_update(service, events)?;
         if let Some(status) = service.update_status.as_ref().filter(|status| status.state == UpdateState::Canary) {
-            events.push_back(Event::Canary(status.message.clone()));
-            return Ok(true);
+            let growth = growth(service, seen);
+            let is_there = growth.is_none();
+            if !is_there {
+                events.extend(obstacle(seen).map(Event::Updating));
+            }
+            events.push_back(growth.unwrap_or_else(|| Event::Canary(status.message.clone())));
+            return Ok(is_there);
         }
         let monitor = monitor(service, self.rolling_back);
         if let Some(since) = self.converged_at
@@ -397,19 +402,50 @@ impl Convergence {
     }
 }
 
-/// Whether it has ended by itself, and its restart policy has no other follow it.
+/// How far a service has come that gets more tasks while its canary waits. Old ones that keep failing are not waited for: the
+/// canary may be their cure.
+fn growth(service: &Service, seen: &Seen) -> Option<Event> {
+    let Mode::Replicated(replicas) = service.spec.mode else { return None };
+    let expected = usize::try_from(service.scaled(replicas)).unwrap_or(usize::MAX);
+    let is_there = |task: &&Task| {
+        let is_coming = task.state() < TaskState::Running && task.made_at_version >= service.spec_version;
+        task.desired_state != TaskState::Remove && !is_coming
+    };
+    let running = seen.tasks.values().filter(is_there).map(Task::place).collect::<BTreeSet<_>>().len();
+    (running < expected).then_some(Event::Overall { running, expected, rolling_back: false })
+}
+
+/// Why a task that is wanted does not get to run, if one says so.
+fn obstacle(seen: &Seen) -> Option<String> {
+    let coming = seen.tasks.values().filter(|task| task.is_wanted() && task.state() < TaskState::Running);
+    coming.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
+}
+
+/// Whether an update has had to pass over every task.
+fn are_all_old(service: &Service, seen: &Seen) -> bool {
+    let newest = newest_by_place(service, seen);
+    !newest.is_empty() && newest.values().all(|task| is_dirty(service, task, seen.nodes.get(&task.node_id)))
+}
+
+/// Whether it has ended by itself or with its node, and its restart policy has no other follow it.
 fn has_ended_for_good(service: &Service, task: &Task) -> bool {
     let is_limited = task.spec.restart.is_some_and(|it| it.condition != RestartCondition::Any || it.max_attempts > 0);
+    let runs_once = task.slot > 0 && task.spec.restart.is_some_and(|it| it.condition == RestartCondition::None);
+    let has_ended = runs_once || matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
     // Until it has taken over what is new, it may get another try.
-    let has_ended = matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
-        && task.spec == service.spec.task;
-    has_ended && !task.is_wanted() && is_limited
+    has_ended && !task.is_wanted() && is_limited && task.spec == service.spec.task
 }
 
 /// Whether all is well with a service of which nothing more is to be expected.
 fn check_end(service: &Service, seen: &Seen) -> Result<()> {
+    if are_all_old(service, seen) {
+        return Err(Error::conflict(
+            "no task is updated until the node of its volumes takes tasks again: see `skep node ls`",
+        ));
+    }
     for task in newest_by_place(service, seen).into_values() {
-        let (id, reason) = (&task.id, &task.status.err);
+        let (id, reason) =
+            (&task.id, if task.status.err.is_empty() { "it had to leave its node" } else { &task.status.err });
         if let Some(reason) = reason.strip_prefix(NOT_ADJUSTED) {
             return Err(Error::conflict(format!(
                 "task {id} runs on as it was: {reason}; change that, or roll it back"
@@ -428,11 +464,15 @@ fn check_end(service: &Service, seen: &Seen) -> Result<()> {
 fn follow_job(service: &Service, seen: &Seen, events: &mut VecDeque<Event>) -> Result<bool> {
     let mut places: BTreeMap<Place, &Task> = BTreeMap::new();
     for task in seen.tasks.values().filter(|task| task.job_iteration == service.job_iteration()) {
-        let rank = |task: &Task| (task.has_completed(), task.meta.created_at_ns);
+        let rank = |task: &Task| (task.has_completed(), task.made_at_version, task.meta.created_at_ns);
         if places.get(&task.place()).is_none_or(|other| rank(other) < rank(task)) {
             places.insert(task.place(), task);
         }
     }
+    let has_failed = |task: &Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
+    // A global job does without a node that it has lost.
+    let is_due = |task: &Task| task.slot > 0 || seen.nodes.get(&task.node_id).is_some_and(Node::may_take_tasks);
+    places.retain(|_, task| is_due(task) || task.is_wanted() || task.has_completed() || has_failed(task));
     let completed = places.values().filter(|task| task.has_completed()).count();
     let active = places.values().filter(|task| task.is_wanted() && !task.has_completed()).count();
     let count = |number| usize::try_from(number).unwrap_or(usize::MAX);
@@ -460,8 +500,9 @@ fn follow_job(service: &Service, seen: &Seen, events: &mut VecDeque<Event>) -> R
         events.push_back(Event::JobComplete);
         return Ok(true);
     }
-    let failed = |task: &&Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-    if active == 0 && places.len() == expected && places.values().copied().any(|task| failed(&task)) {
+    // A slot's next task is made together with the end of the one before.
+    let is_given_up = |task: &&Task| has_failed(task) || task.slot > 0 && !task.has_completed();
+    if active == 0 && places.len() == expected && places.values().any(is_given_up) {
         let left = expected - completed;
         return Err(Error::conflict(format!("the job failed: {left} out of {expected} tasks did not complete")));
     }
@@ -496,8 +537,13 @@ fn newest_by_place<'a>(service: &Service, seen: &'a Seen) -> BTreeMap<Place, &'a
         // On a node that is paused, a global service gets none in place of one that has ended.
         let is_final = |node: &Node| task.slot == 0 && !task.is_wanted() && !node.may_take_tasks();
         let is_there = |node: &Node| node.may_keep_tasks() && !is_final(node) || is_leaving && !node.is_down();
-        let gone = !task.node_id.is_empty() && !node.is_some_and(is_there);
-        if gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) {
+        let keeps_slot = || task.slot > 0 && has_ended_for_good(service, task);
+        let gone = !task.node_id.is_empty() && !node.is_some_and(is_there) && !keeps_slot();
+        // An update passes it over, as the node of its volumes would not take the next.
+        let stays_old = is_leaving
+            && service.volume_node(task.slot).is_some()
+            && node.is_some_and(|node| node.spec.availability != NodeAvailability::Active);
+        if gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) && !stays_old {
             continue;
         }
         let older = newest.get(&task.place()).is_some_and(|other| {
@@ -507,6 +553,8 @@ fn newest_by_place<'a>(service: &Service, seen: &'a Seen) -> BTreeMap<Place, &'a
             newest.insert(task.place(), task);
         }
     }
+    // A node that meets a global service's constraints no more has only its history.
+    newest.retain(|_, task| task.slot > 0 || task.is_wanted() || has_ended_for_good(service, task));
     newest
 }
 
@@ -536,239 +584,4 @@ fn step_of(state: TaskState) -> usize {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
-    use skep_cluster::api::{
-        JobStatus, ReplicatedJob, ReplicatedService, Service, ServiceSpec, Task, TaskSpec, TaskStatus, UpdateConfig,
-        UpdateStatus, service_spec,
-    };
-
-    use super::*;
-
-    fn service(replicas: u64) -> Service {
-        Service {
-            id: "s".to_owned(),
-            spec_version: 7,
-            spec: Some(ServiceSpec {
-                mode: Some(service_spec::Mode::Replicated(ReplicatedService { replicas })),
-                task: Some(TaskSpec { force_update: 1, ..TaskSpec::default() }),
-                ..ServiceSpec::default()
-            }),
-            ..Service::default()
-        }
-    }
-
-    fn task(slot: u64, state: TaskState, spec_version: u64) -> Task {
-        Task {
-            id: format!("t{slot}"),
-            slot,
-            spec_version,
-            desired_state: TaskState::Running.into(),
-            status: Some(TaskStatus { state: state.into(), ..TaskStatus::default() }),
-            ..Task::default()
-        }
-    }
-
-    fn message(service: Service, tasks: Vec<Task>) -> WatchServiceResponse {
-        WatchServiceResponse { service: Some(service), tasks, ..WatchServiceResponse::default() }
-    }
-
-    fn seen(message: WatchServiceResponse) -> Seen {
-        let mut seen = Seen::default();
-        seen.take(message);
-        seen
-    }
-
-    /// A convergence, and what it said of the last look.
-    #[derive(Default)]
-    struct Looks(Convergence, VecDeque<Event>);
-
-    impl Looks {
-        fn at(&mut self, message: &WatchServiceResponse, now: Instant) -> bool {
-            self.1.clear();
-            self.0.step(&seen(message.clone()), now, &mut self.1).unwrap()
-        }
-    }
-
-    #[test]
-    fn converges_after_the_monitor_time() {
-        let (mut looks, start) = (Looks::default(), Instant::now());
-        let starting = message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]);
-        assert!(!looks.at(&starting, start));
-        assert_eq!(looks.1.back(), Some(&Event::Overall { running: 1, expected: 2, rolling_back: false }));
-        let running = message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Running, 7)]);
-        assert!(!looks.at(&running, start));
-        assert_eq!(looks.1.back(), Some(&Event::Verifying(5)));
-        assert!(!looks.at(&running, start + Duration::from_millis(3900)));
-        assert_eq!(looks.1.back(), Some(&Event::Verifying(2)));
-        assert!(looks.at(&running, start + Duration::from_secs(5)));
-        assert_eq!(looks.1.back(), Some(&Event::Converged("s".to_owned())));
-    }
-
-    #[test]
-    fn nobody_waits_for_what_will_not_come() {
-        let end = |state: TaskState, err: &str| {
-            let mut service = service(1);
-            let spec = service.spec.as_mut().unwrap().task.as_mut().unwrap();
-            let condition = RestartCondition::None.into();
-            spec.restart = Some(skep_cluster::api::RestartPolicy { condition, ..Default::default() });
-            let mut task = Task { spec: Some(spec.clone()), ..task(1, state, 7) };
-            task.status.as_mut().unwrap().err = err.to_owned();
-            if state != TaskState::Running {
-                task.desired_state = TaskState::Shutdown.into();
-            }
-            let (seen, mut convergence, start) =
-                (seen(message(service, vec![task])), Convergence::default(), Instant::now());
-            assert!(!convergence.step(&seen, start, &mut VecDeque::new()).unwrap());
-            convergence.step(&seen, start + Duration::from_secs(5), &mut VecDeque::new()).map_err(|it| it.to_string())
-        };
-        assert_eq!(end(TaskState::Complete, ""), Ok(true));
-        assert!(end(TaskState::Failed, "exit 3").unwrap_err().contains("wants no other: exit 3"));
-        assert!(end(TaskState::Running, "not changed yet: too many").unwrap_err().contains("as it was: too many"));
-    }
-
-    #[test]
-    fn what_is_told_in_parts_comes_to_the_same() {
-        let part = |tasks, gone: &[&str]| WatchServiceResponse {
-            changes: true,
-            gone_task_ids: gone.iter().map(|id| (*id).to_owned()).collect(),
-            ..message(service(2), tasks)
-        };
-        let mut seen = seen(message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]));
-        let states = |seen: &Seen| seen.tasks.values().map(|task| task.state()).collect::<Vec<_>>();
-        seen.take(part(vec![task(2, TaskState::Running, 7)], &[]));
-        assert_eq!(states(&seen), [TaskState::Running; 2]);
-        seen.take(part(vec![task(3, TaskState::Starting, 7)], &["t1"]));
-        assert_eq!(states(&seen), [TaskState::Running, TaskState::Starting]);
-        seen.take(message(service(2), vec![]));
-        assert!(states(&seen).is_empty(), "an earlier release tells all each time");
-    }
-
-    #[test]
-    fn a_canary_is_waited_for_and_not_for_the_rest() {
-        let (mut looks, start) = (Looks::default(), Instant::now());
-        let mut waiting = service(2);
-        let mut status = UpdateStatus { message: "1 of 2".to_owned(), ..UpdateStatus::default() };
-        status.set_state(UpdateState::Canary);
-        waiting.update_status = Some(status);
-        assert!(looks.at(&message(waiting, vec![task(1, TaskState::Running, 7)]), start));
-        assert_eq!(looks.1, [Event::Canary("1 of 2".to_owned())]);
-    }
-
-    #[test]
-    fn a_failure_starts_the_time_anew() {
-        let (mut looks, start) = (Looks::default(), Instant::now());
-        let running = message(service(1), vec![task(1, TaskState::Running, 7)]);
-        looks.at(&running, start);
-        looks.at(&message(service(1), vec![task(1, TaskState::Failed, 7)]), start + Duration::from_secs(3));
-        assert_eq!(looks.1.back(), Some(&Event::Unstable));
-        looks.at(&running, start + Duration::from_secs(4));
-        assert!(!looks.at(&running, start + Duration::from_secs(6)));
-    }
-
-    #[test]
-    fn tasks_of_an_older_specification_do_not_count() {
-        let mut looks = Looks::default();
-        looks.at(&message(service(1), vec![task(1, TaskState::Running, 3)]), Instant::now());
-        assert_eq!(looks.1.back(), Some(&Event::Overall { running: 0, expected: 1, rolling_back: false }));
-    }
-
-    #[test]
-    fn nothing_wanted_is_converged() {
-        let mut looks = Looks::default();
-        looks.at(&message(service(0), Vec::new()), Instant::now());
-        assert_eq!(looks.1.back(), Some(&Event::Verifying(5)));
-    }
-
-    #[test]
-    fn a_rollback_is_told_at_the_beginning_and_at_the_end() {
-        let (mut looks, start) = (Looks::default(), Instant::now());
-        let with = |state: UpdateState, words: &str| {
-            let status = UpdateStatus { state: state.into(), message: words.to_owned(), ..UpdateStatus::default() };
-            let service = Service { update_status: Some(status), ..service(1) };
-            message(service, vec![task(1, TaskState::Running, 7)])
-        };
-        looks.at(&with(UpdateState::RollbackStarted, "why"), start);
-        assert_eq!(looks.1.front(), Some(&Event::RollingBack("why".to_owned())));
-        looks.at(&with(UpdateState::RollbackStarted, "why"), start);
-        assert_ne!(looks.1.front(), Some(&Event::RollingBack("why".to_owned())), "once");
-        looks.at(&with(UpdateState::RollbackCompleted, "done"), start);
-        assert!(looks.at(&with(UpdateState::RollbackCompleted, "done"), start + Duration::from_secs(5)));
-        assert_eq!(looks.1.back(), Some(&Event::RolledBack("done".to_owned())));
-    }
-
-    #[test]
-    fn a_job_is_followed_until_it_is_done_or_has_failed_for_good() {
-        let mut job = service(0);
-        let mode = ReplicatedJob { max_concurrent: 2, total_completions: 3 };
-        job.spec.get_or_insert_default().mode = Some(service_spec::Mode::ReplicatedJob(mode));
-        job.job_status = Some(JobStatus { iteration: 4, last_execution_ns: 1, ..JobStatus::default() });
-        let of = |iteration, slot, state| Task { job_iteration: Some(iteration), ..task(slot, state, 7) };
-        let (complete, running, failed) = (TaskState::Complete, TaskState::Running, TaskState::Failed);
-        let mut looks = Looks::default();
-        let begun = vec![of(3, 3, complete), of(4, 1, complete), of(4, 2, running)];
-        assert!(!looks.at(&message(job.clone(), begun), Instant::now()));
-        assert_eq!(looks.1[0], Event::Job(JobProgress { completed: 1, expected: 3, active: Some((1, 2)) }));
-        let end = |last: Task| {
-            let tasks = vec![of(4, 1, complete), of(4, 2, complete), last];
-            let seen = seen(message(job.clone(), tasks));
-            let mut events = VecDeque::new();
-            Convergence::default().step(&seen, Instant::now(), &mut events).map(|ended| (ended, events.pop_back()))
-        };
-        assert_eq!(end(of(4, 3, complete)).unwrap(), (true, Some(Event::JobComplete)));
-        assert!(!end(of(4, 3, failed)).unwrap().0, "it will be made again");
-        let given_up = Task { desired_state: TaskState::Shutdown.into(), ..of(4, 3, failed) };
-        let error = end(given_up).unwrap_err().to_string();
-        assert_eq!(error, "the job failed: 1 out of 3 tasks did not complete");
-    }
-
-    #[test]
-    fn a_paused_update_is_an_error() {
-        let paused =
-            UpdateStatus { state: UpdateState::Paused.into(), message: "why".to_owned(), ..UpdateStatus::default() };
-        let service = Service { update_status: Some(paused), ..service(1) };
-        let step =
-            Convergence::default().step(&seen(message(service, Vec::new())), Instant::now(), &mut VecDeque::new());
-        assert_eq!(step.unwrap_err().to_string(), "service update paused: why");
-    }
-
-    #[tokio::test]
-    async fn the_stream_ends_when_the_service_has_converged() {
-        let mut brief = service(1);
-        let update = UpdateConfig { monitor_ns: Some(1), ..UpdateConfig::default() };
-        brief.spec.get_or_insert_default().update = Some(update);
-        let running = message(brief, vec![task(1, TaskState::Running, 7)]);
-        let mut follower = Follower {
-            service: "s".to_owned(),
-            watched: stream::once(async { Ok(running) }).chain(stream::pending()).boxed(),
-            newest: Seen::default(),
-            is_told: false,
-            tick: interval(TICK),
-            convergence: Convergence::default(),
-            events: VecDeque::new(),
-            failure: None,
-            ended: false,
-        };
-        let mut last = None;
-        while let Some(event) = follower.next().await {
-            last = Some(event.unwrap());
-        }
-        assert_eq!(last, Some(Event::Converged("s".to_owned())));
-    }
-
-    #[tokio::test]
-    async fn a_manager_that_goes_away_is_an_error() {
-        let mut follower = Follower {
-            service: "s".to_owned(),
-            watched: stream::empty().boxed(),
-            newest: Seen::default(),
-            is_told: false,
-            tick: interval(TICK),
-            convergence: Convergence::default(),
-            events: VecDeque::new(),
-            failure: None,
-            ended: false,
-        };
-        assert_eq!(follower.next().await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
-        assert!(follower.next().await.is_none());
-    }
-}
+mod tests;

@@ -1,6 +1,10 @@
 //! `stack rm`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
+
+use skep_cluster::api::{ListNodesRequest, ListTasksRequest};
+use skep_cluster::model::{Node, Task};
 
 use super::deploy::Told;
 use super::of_stack;
@@ -11,7 +15,6 @@ use crate::blobs::{BlobKind, ListBlobs};
 use crate::error::{Error, Result};
 use crate::networks::ListNetworks;
 use crate::services::ListServices;
-use crate::services::tasks::ListTasks;
 use crate::swarm::Swarm;
 
 /// How often it is looked whether tasks have ended.
@@ -54,17 +57,17 @@ impl Swarm {
         Ok(removed)
     }
 
-    /// Waits until no task of services that were removed runs any more.
+    /// Waits until no task of services that were removed runs any more, but on nodes that are down.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn services_ended(&self, services: &[String]) -> Result<()> {
-        let request = ListTasks { service_ids: services.to_vec(), ..ListTasks::default() };
-        let has_ended =
-            |state: &str| matches!(state, "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned");
+        let request = ListTasksRequest { service_ids: services.to_vec(), ..ListTasksRequest::default() };
         while !services.is_empty() {
-            let tasks = self.list_tasks(&request).await?;
-            if tasks.iter().all(|listed| listed.task.status.state.as_deref().is_none_or(has_ended)) {
+            let mut tasks = self.client().list_tasks(request.clone()).await?.tasks.into_iter().map(Task::from);
+            let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes.into_iter().map(Node::from);
+            let answering: BTreeSet<_> = nodes.filter(|node| !node.is_down()).map(|node| node.id).collect();
+            if !tasks.any(|task| task.is_on_its_node() && answering.contains(&task.node_id)) {
                 break;
             }
             tokio::time::sleep(LOOK).await;

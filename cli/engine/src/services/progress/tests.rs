@@ -1,0 +1,240 @@
+//! What who waits makes of the states that a service may be in.
+
+use skep_cluster::api::{
+    GlobalJob, JobStatus, ReplicatedJob, ReplicatedService, Service, ServiceSpec, Task, TaskSpec, TaskStatus,
+    UpdateConfig, UpdateStatus, service_spec,
+};
+
+use super::*;
+
+fn service(replicas: u64) -> Service {
+    Service {
+        id: "s".to_owned(),
+        spec_version: 7,
+        spec: Some(ServiceSpec {
+            mode: Some(service_spec::Mode::Replicated(ReplicatedService { replicas })),
+            task: Some(TaskSpec { force_update: 1, ..TaskSpec::default() }),
+            ..ServiceSpec::default()
+        }),
+        ..Service::default()
+    }
+}
+
+fn task(slot: u64, state: TaskState, spec_version: u64) -> Task {
+    Task {
+        id: format!("t{slot}"),
+        slot,
+        spec_version,
+        desired_state: TaskState::Running.into(),
+        status: Some(TaskStatus { state: state.into(), ..TaskStatus::default() }),
+        ..Task::default()
+    }
+}
+
+fn message(service: Service, tasks: Vec<Task>) -> WatchServiceResponse {
+    WatchServiceResponse { service: Some(service), tasks, ..WatchServiceResponse::default() }
+}
+
+fn seen(message: WatchServiceResponse) -> Seen {
+    let mut seen = Seen::default();
+    seen.take(message);
+    seen
+}
+
+/// A convergence, and what it said of the last look.
+#[derive(Default)]
+struct Looks(Convergence, VecDeque<Event>);
+
+impl Looks {
+    fn at(&mut self, message: &WatchServiceResponse, now: Instant) -> bool {
+        self.1.clear();
+        self.0.step(&seen(message.clone()), now, &mut self.1).unwrap()
+    }
+}
+
+#[test]
+fn converges_after_the_monitor_time() {
+    let (mut looks, start) = (Looks::default(), Instant::now());
+    let starting = message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]);
+    assert!(!looks.at(&starting, start));
+    assert_eq!(looks.1.back(), Some(&Event::Overall { running: 1, expected: 2, rolling_back: false }));
+    let running = message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Running, 7)]);
+    assert!(!looks.at(&running, start));
+    assert_eq!(looks.1.back(), Some(&Event::Verifying(5)));
+    assert!(!looks.at(&running, start + Duration::from_millis(3900)));
+    assert_eq!(looks.1.back(), Some(&Event::Verifying(2)));
+    assert!(looks.at(&running, start + Duration::from_secs(5)));
+    assert_eq!(looks.1.back(), Some(&Event::Converged("s".to_owned())));
+}
+
+#[test]
+fn nobody_waits_for_what_will_not_come() {
+    let end = |state: TaskState, err: &str| {
+        let mut service = service(1);
+        let spec = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+        let condition = RestartCondition::None.into();
+        spec.restart = Some(skep_cluster::api::RestartPolicy { condition, ..Default::default() });
+        let mut task = Task { spec: Some(spec.clone()), ..task(1, state, 7) };
+        task.status.as_mut().unwrap().err = err.to_owned();
+        if state != TaskState::Running {
+            task.desired_state = TaskState::Shutdown.into();
+        }
+        let (seen, mut convergence, start) =
+            (seen(message(service, vec![task])), Convergence::default(), Instant::now());
+        assert!(!convergence.step(&seen, start, &mut VecDeque::new()).unwrap());
+        convergence.step(&seen, start + Duration::from_secs(5), &mut VecDeque::new()).map_err(|it| it.to_string())
+    };
+    assert_eq!(end(TaskState::Complete, ""), Ok(true));
+    assert!(end(TaskState::Failed, "exit 3").unwrap_err().contains("wants no other: exit 3"));
+    assert!(end(TaskState::Running, "not changed yet: too many").unwrap_err().contains("as it was: too many"));
+}
+
+#[test]
+fn what_is_told_in_parts_comes_to_the_same() {
+    let part = |tasks, gone: &[&str]| WatchServiceResponse {
+        changes: true,
+        gone_task_ids: gone.iter().map(|id| (*id).to_owned()).collect(),
+        ..message(service(2), tasks)
+    };
+    let mut seen = seen(message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]));
+    let states = |seen: &Seen| seen.tasks.values().map(|task| task.state()).collect::<Vec<_>>();
+    seen.take(part(vec![task(2, TaskState::Running, 7)], &[]));
+    assert_eq!(states(&seen), [TaskState::Running; 2]);
+    seen.take(part(vec![task(3, TaskState::Starting, 7)], &["t1"]));
+    assert_eq!(states(&seen), [TaskState::Running, TaskState::Starting]);
+    seen.take(message(service(2), vec![]));
+    assert!(states(&seen).is_empty(), "an earlier release tells all each time");
+}
+
+#[test]
+fn a_canary_is_waited_for_and_not_for_the_rest() {
+    let (mut looks, start) = (Looks::default(), Instant::now());
+    let mut waiting = service(2);
+    let mut status = UpdateStatus { message: "1 of 2".to_owned(), ..UpdateStatus::default() };
+    status.set_state(UpdateState::Canary);
+    waiting.update_status = Some(status);
+    assert!(looks.at(&message(waiting, vec![task(1, TaskState::Running, 7), task(2, TaskState::Running, 3)]), start));
+    assert_eq!(looks.1, [Event::Canary("1 of 2".to_owned())]);
+}
+
+#[test]
+fn a_failure_starts_the_time_anew() {
+    let (mut looks, start) = (Looks::default(), Instant::now());
+    let running = message(service(1), vec![task(1, TaskState::Running, 7)]);
+    looks.at(&running, start);
+    looks.at(&message(service(1), vec![task(1, TaskState::Failed, 7)]), start + Duration::from_secs(3));
+    assert_eq!(looks.1.back(), Some(&Event::Unstable));
+    looks.at(&running, start + Duration::from_secs(4));
+    assert!(!looks.at(&running, start + Duration::from_secs(6)));
+}
+
+#[test]
+fn tasks_of_an_older_specification_do_not_count() {
+    let mut looks = Looks::default();
+    looks.at(&message(service(1), vec![task(1, TaskState::Running, 3)]), Instant::now());
+    assert_eq!(looks.1.back(), Some(&Event::Overall { running: 0, expected: 1, rolling_back: false }));
+}
+
+#[test]
+fn nothing_wanted_is_converged() {
+    let mut looks = Looks::default();
+    looks.at(&message(service(0), Vec::new()), Instant::now());
+    assert_eq!(looks.1.back(), Some(&Event::Verifying(5)));
+}
+
+#[test]
+fn a_rollback_is_told_at_the_beginning_and_at_the_end() {
+    let (mut looks, start) = (Looks::default(), Instant::now());
+    let with = |state: UpdateState, words: &str| {
+        let status = UpdateStatus { state: state.into(), message: words.to_owned(), ..UpdateStatus::default() };
+        let service = Service { update_status: Some(status), ..service(1) };
+        message(service, vec![task(1, TaskState::Running, 7)])
+    };
+    looks.at(&with(UpdateState::RollbackStarted, "why"), start);
+    assert_eq!(looks.1.front(), Some(&Event::RollingBack("why".to_owned())));
+    looks.at(&with(UpdateState::RollbackStarted, "why"), start);
+    assert_ne!(looks.1.front(), Some(&Event::RollingBack("why".to_owned())), "once");
+    looks.at(&with(UpdateState::RollbackCompleted, "done"), start);
+    assert!(looks.at(&with(UpdateState::RollbackCompleted, "done"), start + Duration::from_secs(5)));
+    assert_eq!(looks.1.back(), Some(&Event::RolledBack("done".to_owned())));
+}
+
+#[test]
+fn a_job_is_followed_until_it_is_done_or_has_failed_for_good() {
+    let mut job = service(0);
+    let mode = ReplicatedJob { max_concurrent: 2, total_completions: 3 };
+    job.spec.get_or_insert_default().mode = Some(service_spec::Mode::ReplicatedJob(mode));
+    job.job_status = Some(JobStatus { iteration: 4, last_execution_ns: 1, ..JobStatus::default() });
+    let of = |iteration, slot, state| Task { job_iteration: Some(iteration), ..task(slot, state, 7) };
+    let (complete, running, failed) = (TaskState::Complete, TaskState::Running, TaskState::Failed);
+    let mut looks = Looks::default();
+    let begun = vec![of(3, 3, complete), of(4, 1, complete), of(4, 2, running)];
+    assert!(!looks.at(&message(job.clone(), begun), Instant::now()));
+    assert_eq!(looks.1[0], Event::Job(JobProgress { completed: 1, expected: 3, active: Some((1, 2)) }));
+    let end = |last: Task| {
+        let tasks = vec![of(4, 1, complete), of(4, 2, complete), last];
+        let seen = seen(message(job.clone(), tasks));
+        let mut events = VecDeque::new();
+        Convergence::default().step(&seen, Instant::now(), &mut events).map(|ended| (ended, events.pop_back()))
+    };
+    assert_eq!(end(of(4, 3, complete)).unwrap(), (true, Some(Event::JobComplete)));
+    assert!(!end(of(4, 3, failed)).unwrap().0, "it will be made again");
+    let given_up = Task { desired_state: TaskState::Shutdown.into(), ..of(4, 3, failed) };
+    let error = end(given_up).unwrap_err().to_string();
+    assert_eq!(error, "the job failed: 1 out of 3 tasks did not complete");
+    let lost = Task { desired_state: TaskState::Shutdown.into(), ..of(4, 3, running) };
+    assert!(end(lost.clone()).is_err(), "it was given up with its node");
+    job.spec.get_or_insert_default().mode = Some(service_spec::Mode::GlobalJob(GlobalJob::default()));
+    let on = |node: &str, task: Task| Task { slot: 0, node_id: node.to_owned(), ..task };
+    assert!(looks.at(&message(job, vec![on("a", of(4, 1, complete)), on("gone", lost)]), Instant::now()));
+}
+
+#[test]
+fn a_paused_update_is_an_error() {
+    let paused =
+        UpdateStatus { state: UpdateState::Paused.into(), message: "why".to_owned(), ..UpdateStatus::default() };
+    let service = Service { update_status: Some(paused), ..service(1) };
+    let step = Convergence::default().step(&seen(message(service, Vec::new())), Instant::now(), &mut VecDeque::new());
+    assert_eq!(step.unwrap_err().to_string(), "service update paused: why");
+}
+
+#[tokio::test]
+async fn the_stream_ends_when_the_service_has_converged() {
+    let mut brief = service(1);
+    let update = UpdateConfig { monitor_ns: Some(1), ..UpdateConfig::default() };
+    brief.spec.get_or_insert_default().update = Some(update);
+    let running = message(brief, vec![task(1, TaskState::Running, 7)]);
+    let mut follower = Follower {
+        service: "s".to_owned(),
+        watched: stream::once(async { Ok(running) }).chain(stream::pending()).boxed(),
+        newest: Seen::default(),
+        is_told: false,
+        tick: interval(TICK),
+        convergence: Convergence::default(),
+        events: VecDeque::new(),
+        failure: None,
+        ended: false,
+    };
+    let mut last = None;
+    while let Some(event) = follower.next().await {
+        last = Some(event.unwrap());
+    }
+    assert_eq!(last, Some(Event::Converged("s".to_owned())));
+}
+
+#[tokio::test]
+async fn a_manager_that_goes_away_is_an_error() {
+    let mut follower = Follower {
+        service: "s".to_owned(),
+        watched: stream::empty().boxed(),
+        newest: Seen::default(),
+        is_told: false,
+        tick: interval(TICK),
+        convergence: Convergence::default(),
+        events: VecDeque::new(),
+        failure: None,
+        ended: false,
+    };
+    assert_eq!(follower.next().await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!(follower.next().await.is_none());
+}
