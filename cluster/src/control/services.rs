@@ -125,7 +125,9 @@ impl ControlService {
                 if is_forced {
                     check_overlap(view, &updated)?;
                 }
-                begin_job(&mut updated, Some(&stored), is_forced, now_ns);
+                if !request.only_logs_in || updated.spec != stored.spec {
+                    begin_job(&mut updated, Some(&stored), is_forced, now_ns);
+                }
                 let id = updated.id.clone();
                 let unused: Vec<_> = logins::unused(view, &updated).collect();
                 Ok((login.into_iter().chain(unused).chain([update(updated)]).collect(), id))

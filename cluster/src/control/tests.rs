@@ -739,3 +739,14 @@ fn refusals_of_the_store_are_of_the_right_kind() {
         assert!(refused.message().starts_with(words), "{refused}");
     }
 }
+
+#[tokio::test]
+async fn the_version_that_was_in_force_can_be_returned_to() {
+    let (control, _) = with_users_of_a_secret().await;
+    control.remove_service(Request::new(RemoveServiceRequest { r#ref: "rolls".into() })).await.unwrap();
+    for data in 2..=7 {
+        change_secret(&control, data, "").await;
+        let back = RollBackBlobRequest { kind: BlobKind::Secret.into(), r#ref: "db".into(), version: 1 };
+        control.roll_back_blob(Request::new(back)).await.unwrap();
+    }
+}

@@ -49,7 +49,7 @@ impl ControlService {
             let mut blob = relabelled(&stored, request.annotations.as_ref())?;
             if keeps_data || blob.version(blob.version).is_some_and(|present| present.data == request.data) {
                 if request.annotations.is_none() {
-                    return Ok(again_in_force(view, blob, now_ns));
+                    return Ok(again_in_force(view, blob, &request.except_service_ids, now_ns));
                 }
                 let (mut actions, answer) = unchanged(&blob);
                 actions.extend((blob.annotations != stored.annotations).then(|| update(blob)));
@@ -58,7 +58,7 @@ impl ControlService {
             let number = blob.versions.last().map_or(0, |last| last.number) + 1;
             blob.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
             (blob.version, blob.on_change) = (number, on_change.clone());
-            Ok(put_in_force(view, blob, true, now_ns))
+            Ok(put_in_force(view, blob, true, &request.except_service_ids, now_ns))
         })
         .await
         .map(Answer::into)
@@ -74,10 +74,10 @@ impl ControlService {
             let mut blob = Blob::clone(&*refs::blob(view, request.kind(), &request.r#ref)?);
             let number = earlier(&blob, request.version)?;
             if number == blob.version {
-                return Ok(again_in_force(view, blob, now_ns));
+                return Ok(again_in_force(view, blob, &[], now_ns));
             }
             (blob.version, blob.on_change) = (number, String::new());
-            Ok(put_in_force(view, blob, true, now_ns))
+            Ok(put_in_force(view, blob, true, &[], now_ns))
         })
         .await
         .map(Answer::into)
@@ -127,18 +127,19 @@ fn unchanged(blob: &Blob) -> Decision {
 }
 
 /// Gives the version that was in force already to services that have been rolled back to another one.
-fn again_in_force(view: &View, blob: Blob, now_ns: i64) -> Decision {
+fn again_in_force(view: &View, blob: Blob, except: &[String], now_ns: i64) -> Decision {
     let nothing = unchanged(&blob);
     // One of them is the blob's own.
-    Some(put_in_force(view, blob, false, now_ns)).filter(|(actions, _)| actions.len() > 1).unwrap_or(nothing)
+    Some(put_in_force(view, blob, false, except, now_ns)).filter(|(actions, _)| actions.len() > 1).unwrap_or(nothing)
 }
 
 /// Gives the version that is in force now to every service that has another one: an update as any other, which can be
 /// paused, and rolled back.
-fn put_in_force(view: &View, mut blob: Blob, is_new: bool, now_ns: i64) -> Decision {
+fn put_in_force(view: &View, mut blob: Blob, is_new: bool, except: &[String], now_ns: i64) -> Decision {
     let mut answer = Answer { version: blob.version, service_ids: Vec::new() };
     let mut actions = Vec::new();
-    let mut needed = BTreeSet::new();
+    // What was in force until now is the way back of services that follow.
+    let mut needed = BTreeSet::from_iter(view.blobs().get(&blob.id).map(|before| before.version));
     for stored in view.services().values().filter(|service| !service.pending_delete) {
         let mut wanted = stored.spec.clone();
         let mut has_other = is_new && blob.on_change == RESTART && follows(&wanted.task.container, &blob.id);
@@ -147,7 +148,7 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool, now_ns: i64) -> Decis
             has_other |= reference.version != blob.version;
             (reference.version, reference.in_place) = (blob.version, is_way_to_tell(&blob.on_change));
         }
-        if !has_other {
+        if !has_other || except.iter().any(|id| id == stored.id.as_str()) {
             needed.extend(versions(view, stored, &blob.id));
             continue;
         }

@@ -678,3 +678,61 @@ fn hooks_and_pulls_of_one_machine_end_as_they_say() {
     project.compose(&["up", "-d"]).ok();
     project.compose(&["down"]).ok();
 }
+
+const AGAIN: &str = "services:
+  web: {image: nginx, configs: [word]}
+  job: {image: busybox, command: 'true', deploy: {mode: replicated-job}}
+configs: {word: {file: word}}
+";
+
+#[test]
+fn a_deploy_changes_what_its_file_does_at_once_and_nothing_else() {
+    let lab = Lab::new(1).unwrap();
+    swarm::form(&lab, 1);
+    let stack = Project::written(&lab, "again", AGAIN);
+    let deploy = || stack.run(&["stack", "deploy", "--with-registry-auth", "-c", "compose.yaml", "app"]).ok();
+    let told = || {
+        let asked = [
+            ("app_job", ".JobStatus.JobIteration"),
+            ("app_web", ".Spec.UpdateConfig.Canary"),
+            ("app_web", ".Spec.TaskTemplate.ForceUpdate"),
+        ];
+        asked.map(|(name, what)| stack.run(&["service", "inspect", "-f", &format!("{{{{json {what}}}}}"), name]).stdout)
+    };
+    stack.file("word", "first");
+    deploy();
+    stack.run(&["service", "update", "--force", "--update-canary", "1", "app_web"]).ok();
+    let before = told();
+    assert!(before.iter().all(|told| told.contains(|it: char| it.is_ascii_digit() || it == '{')), "{before:?}");
+    deploy();
+    assert_eq!(told(), before);
+}
+
+#[test]
+fn a_deploy_of_an_image_and_its_config_is_rolled_back_whole() {
+    let lab = Lab::new(1).unwrap();
+    swarm::form(&lab, 1);
+    let stack = Project::written(&lab, "whole", AGAIN);
+    let word = || stack.run(&["service", "exec", "app_web", "cat", "/word"]).ok();
+    for image in ["nginx", "'nginx:alpine'"] {
+        stack.file("word", image);
+        stack.file("compose.yaml", &AGAIN.replace("nginx", image));
+        stack.run(&["stack", "deploy", "--detach=false", "-c", "compose.yaml", "app"]).ok();
+        assert_eq!(word(), image);
+    }
+    stack.run(&["service", "rollback", "app_web"]).ok();
+    assert_eq!(word(), "nginx");
+}
+
+#[test]
+fn a_stack_is_removed_without_a_node_that_is_down() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let stack = Project::written(&lab, "lost", "services:\n  web: {image: nginx, deploy: {mode: global}}\n");
+    stack.run(&["stack", "deploy", "-c", "compose.yaml", "app"]).ok();
+    swarm::wait_running(lab.node(1), "app_web", 2);
+    lab.node(2).partition().unwrap();
+    swarm::wait_status(lab.node(1), "node2", "Down");
+    stack.run(&["stack", "rm", "--detach=false", "app"]).ok();
+    lab.node(2).heal().unwrap();
+}

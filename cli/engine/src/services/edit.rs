@@ -124,7 +124,7 @@ impl Swarm {
 impl Edit {
     /// Whether it names a number of replicas.
     pub(super) fn scales(&self) -> bool {
-        self.set.mode.replicated.as_ref().is_some_and(|mode| mode.replicas.is_some())
+        self.replicas.is_some() || self.set.mode.replicated.as_ref().is_some_and(|mode| mode.replicas.is_some())
     }
 
     /// The image that it names, which has to be looked up.

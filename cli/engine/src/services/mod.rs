@@ -40,7 +40,7 @@ use crate::swarm::{Swarm, unless_missing};
 pub use defaults::insert_defaults;
 use edit::Edit;
 use image::Pinning;
-pub(crate) use request::log_driver;
+pub(crate) use request::{log_driver, log_driver_over};
 
 /// How often a made-up name may be taken.
 const NAMES_MAX: usize = 10;
@@ -105,6 +105,16 @@ pub enum Step {
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
 pub fn check(request: &docker::ServiceSpec) -> Result<()> {
     check::check(&request::spec(request)?)
+}
+
+/// What the managers have to know of a change, and cannot tell from the specification.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Edit,
+    /// It names a number of replicas.
+    Scale,
+    /// It brings credentials, and nothing else.
+    LogIn,
 }
 
 impl Swarm {
@@ -210,12 +220,21 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Changed> {
         let mut warnings = Vec::new();
-        let changed = self.change_service(name, edit.scales(), async |service, spec| {
+        let purpose = if edit.scales() { Purpose::Scale } else { Purpose::Edit };
+        let changed = self.change_service(name, purpose, async |service, spec| {
             warnings = self.edit_spec(service, spec, edit, &registries, pinning).await?;
             Ok(())
         });
         let id = changed.await?.id;
         Ok(Changed { id, warnings })
+    }
+
+    /// Gives a service the caller's credentials for its registry, and nothing else.
+    pub(crate) async fn renew_credentials(&self, name: &str, registries: &PullOptions) -> Result<()> {
+        let renewed = self.change_service(name, Purpose::LogIn, async |_, spec| {
+            self.send_credentials(spec.task.get_or_insert_default(), registries).await.map(drop)
+        });
+        renewed.await.map(drop)
     }
 
     /// Edits the specification of a service; returns what its user should know.
@@ -252,12 +271,11 @@ impl Swarm {
         Ok(turned_round.into_iter().chain(unbalanced).chain(warning).collect())
     }
 
-    /// Changes a service's specification; what somebody else changed meanwhile is read again, and edited again. An edit that
-    /// `scales` names a number of replicas.
+    /// Changes a service's specification; what somebody else changed meanwhile is read again, and edited again.
     async fn change_service(
         &self,
         name: &str,
-        scales: bool,
+        purpose: Purpose,
         mut edit: impl AsyncFnMut(&Service, &mut ServiceSpec) -> Result<()>,
     ) -> Result<Service> {
         let mut attempt = 0;
@@ -266,7 +284,8 @@ impl Swarm {
             let mut spec = service.spec.clone().unwrap_or_default();
             edit(&service, &mut spec).await?;
             attempt += 1;
-            let request = UpdateServiceRequest { spec: Some(spec), scales, ..of_version(&service) };
+            let (scales, only_logs_in) = (purpose == Purpose::Scale, purpose == Purpose::LogIn);
+            let request = UpdateServiceRequest { spec: Some(spec), scales, only_logs_in, ..of_version(&service) };
             match self.client().update_service(request).await {
                 Err(error) if attempt < CHANGES_MAX && error.kind() == ErrorKind::OutOfSequence => {}
                 changed => return Ok(changed?.service.unwrap_or_default()),
@@ -279,7 +298,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a service that follows the nodes.
     pub async fn scale_service(&self, name: &str, replicas: u64) -> Result<Changed> {
-        let scaled = self.change_service(name, true, async |_, spec| match &mut spec.mode {
+        let scaled = self.change_service(name, Purpose::Scale, async |_, spec| match &mut spec.mode {
             Some(service_spec::Mode::Replicated(mode)) => {
                 mode.replicas = replicas;
                 Ok(())

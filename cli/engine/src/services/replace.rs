@@ -82,18 +82,23 @@ fn keep_unknown(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
     let configs =
         [(&mut asked.update_config, &told.update_config), (&mut asked.rollback_config, &told.rollback_config)];
     for (asked, told) in configs {
-        if let (Some(asked), Some(told)) = (asked, told) {
+        let Some(told) = told else { continue };
+        if told.progress_deadline.is_some() || told.canary.is_some() || told.max_unavailable.is_some() {
+            let asked = asked.get_or_insert_default();
             keep!(asked, told, progress_deadline canary max_unavailable);
         }
     }
+    if let Some(told) = told.endpoint_spec.as_ref().filter(|it| it.balance.is_some() || it.idle_timeout.is_some()) {
+        let asked = asked.endpoint_spec.get_or_insert_default();
+        keep!(asked, told, balance idle_timeout);
+    }
     if let (Some(asked), Some(told)) = (&mut asked.endpoint_spec, &told.endpoint_spec) {
-        keep!(asked, told, balance);
+        // Clients leave out what is the default.
+        let which = |port: &docker::PortConfig| {
+            request::port(port).ok().map(|it| (it.protocol, it.target_port, it.publish_mode, it.published_port))
+        };
         for port in asked.ports.iter_mut().flatten() {
-            let is_it = |told: &&docker::PortConfig| {
-                (&told.protocol, told.target_port) == (&port.protocol, port.target_port)
-                    && (&told.publish_mode, told.published_port) == (&port.publish_mode, port.published_port)
-            };
-            if let Some(told) = told.ports.iter().flatten().find(is_it) {
+            if let Some(told) = told.ports.iter().flatten().find(|told| which(told) == which(port)) {
                 keep!(port, told, host_ip source);
             }
         }
@@ -116,7 +121,10 @@ fn keep_unknown_of_tasks(asked: &mut docker::TaskSpec, told: &docker::TaskSpec) 
         keep_versions(&mut asked.secrets, &told.secrets);
         keep_versions(&mut asked.configs, &told.configs);
     }
-    if let (Some(asked), Some(told)) = (&mut asked.resources, &told.resources) {
+    // Who speaks of swappiness knows of swap, too.
+    if let (Some(asked), Some(told)) = (&mut asked.resources, &told.resources)
+        && asked.memory_swappiness.is_none()
+    {
         keep!(asked, told, swap_bytes memory_swappiness);
     }
     if let (Some(asked), Some(told)) = (&mut asked.restart_policy, &told.restart_policy) {
@@ -262,5 +270,14 @@ mod tests {
         });
         assert!(changed.endpoint.unwrap().ports.is_empty());
         assert!(changed.task.unwrap().container.unwrap().secrets.is_empty());
+    }
+
+    #[test]
+    fn a_port_stays_at_its_address_for_a_client_who_leaves_defaults_out() {
+        let terse =
+            written_back(|told| told["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}));
+        assert_eq!(terse.endpoint, present().endpoint);
+        let bare = written_back(|told| told["EndpointSpec"] = Value::Null);
+        assert_eq!(bare.endpoint.unwrap().balance, present().endpoint.unwrap().balance);
     }
 }

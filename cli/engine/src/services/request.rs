@@ -343,7 +343,7 @@ fn task_spec(task: &mut TaskSpec, given: &docker::TaskSpec) -> Result<()> {
         placement(task.placement.get_or_insert_default(), given);
     }
     if let Some(given) = &given.log_driver {
-        task.log_driver = Some(log_driver(given));
+        task.log_driver = Some(log_driver(&log_driver_over(task.log_driver.as_ref(), given)));
     }
     replace(&mut task.single, given.single.as_ref());
     task.stop_drain_ns = given.stop_drain.or(task.stop_drain_ns);
@@ -351,6 +351,15 @@ fn task_spec(task: &mut TaskSpec, given: &docker::TaskSpec) -> Result<()> {
         task.force_update = given.force_update;
     }
     Ok(())
+}
+
+/// Options without a name are for the driver that is there, beside those that it has.
+pub(crate) fn log_driver_over(present: Option<&LogDriver>, given: &Driver) -> Driver {
+    let more = given.options.as_ref().filter(|options| given.name.is_none() && !options.is_empty());
+    let Some((present, more)) = present.zip(more) else { return given.clone() };
+    let mut options = present.options.clone();
+    options.extend(more.clone());
+    Driver { name: Some(present.name.clone()), options: Some(options) }
 }
 
 /// What keeps the output of tasks.

@@ -212,7 +212,7 @@ fn restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPolicy> {
     let asked = RestartPolicy { delay_max_ns, ..*policy };
     (asked != RestartPolicy::default()).then(|| docker::RestartPolicy {
         condition: Some(asked.condition().word().to_owned()),
-        delay: asked.delay_ns.filter(|delay| *delay != 0),
+        delay: asked.delay_ns,
         max_attempts: Some(asked.max_attempts),
         window: asked.window_ns.unless_empty(),
         max_delay: asked.delay_max_ns,

@@ -14,7 +14,6 @@ use crate::ErrorKind;
 use crate::blobs::NewVersion;
 use crate::docker::service::{Service, ServiceSpec};
 use crate::error::{Error, Result};
-use crate::services::edit::Edit;
 use crate::services::image::Pinning;
 use crate::swarm::Swarm;
 
@@ -74,7 +73,7 @@ impl Swarm {
             plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
         let mut deployed = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
         for step in before {
-            let changed = self.make_needed(&step, tell).await;
+            let changed = self.make_needed(&step, &services, tell).await;
             deployed.services.extend(changed.map_err(|error| failed(error, &step))?);
         }
         if services.is_empty() && !how.with_registry_auth {
@@ -91,14 +90,15 @@ impl Swarm {
         }
         if how.with_registry_auth {
             for name in plan.unchanged.iter().chain(&plan.following) {
-                self.edit_service(name, &Edit::default(), || Ok(registries.clone()), pinning).await?;
+                self.renew_credentials(name, registries).await?;
             }
         }
         Ok(deployed)
     }
 
-    /// A network, a secret or a config; returns the services that get another version.
-    async fn make_needed(&self, step: &Step, tell: &mut dyn FnMut(Told)) -> Result<Vec<String>> {
+    /// A network, a secret or a config; returns the services that get another version. Those that are changed `later` get it
+    /// then, in one update: a rollback leads to what was deployed before, and not to half of this.
+    async fn make_needed(&self, step: &Step, later: &[Step], tell: &mut dyn FnMut(Told)) -> Result<Vec<String>> {
         match &step.asked {
             Asked::Network(request) => {
                 tell(Told::new("Creating", Kind::Network, &step.name));
@@ -115,7 +115,11 @@ impl Swarm {
                 self.create_blob(*kind, spec).await?;
             }
             Asked::Blob(kind, spec, Some(present)) => {
-                let request = changed_blob(*kind, present, spec)?;
+                let mut request = changed_blob(*kind, present, spec)?;
+                request.except_service_ids.extend(later.iter().filter_map(|step| match &step.asked {
+                    Asked::Service(_, Some(present)) => Some(present.id.clone()),
+                    _ => None,
+                }));
                 let version = NewVersion::from(self.client().update_blob(request).await?);
                 if step.action == Action::Update || Some(version.number) != present.content_version {
                     tell(Told::new("Updating", step.kind, &step.name));

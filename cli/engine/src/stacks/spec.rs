@@ -353,7 +353,8 @@ fn resources(service: &Service) -> ResourceRequirements {
         }),
         // Here it is the swap alone.
         swap_bytes: service.memswap_limit.zip(limits.memory).map(|(both, memory)| (both.0 - memory.0).max(-1)),
-        memory_swappiness: service.mem_swappiness,
+        // What is left out would stay as it is.
+        memory_swappiness: Some(service.mem_swappiness.unwrap_or(-1)),
     }
 }
 

@@ -73,8 +73,18 @@ impl State {
                 attached.target = Some(network.id.clone());
             }
         }
-        let Some(container) = &mut spec.task_template.container_spec else { return };
         let present = spec.name.as_ref().and_then(|name| self.services.get(name));
+        // No file counts how often a service was forced, and another number would force it again.
+        spec.task_template.force_update = present.map(|it| it.spec.task_template.force_update).unwrap_or_default();
+        // Nor has it words for affinities.
+        let preferences = present.and_then(|it| it.spec.task_template.placement.as_ref()?.preferences.as_ref());
+        for liked in preferences.into_iter().flatten().filter(|preference| preference.affinity.is_some()) {
+            let own = spec.task_template.placement.get_or_insert_default().preferences.get_or_insert_default();
+            if !own.contains(liked) {
+                own.push(liked.clone());
+            }
+        }
+        let Some(container) = &mut spec.task_template.container_spec else { return };
         for file in container.secrets.iter_mut().flatten() {
             let secret = file.secret_name.as_ref().and_then(|name| self.secrets.get(name));
             file.secret_id = secret.map(|secret| secret.id.clone());

@@ -6,6 +6,7 @@ pub mod addresses;
 mod again;
 mod join;
 mod lock;
+mod log;
 pub mod metrics;
 pub mod overview;
 pub mod quorum;
@@ -238,7 +239,8 @@ impl Swarm {
             spec.external_cas = root::authorities(given, None)?;
         }
         if let Some(driver) = &change.log_driver {
-            spec.log_driver = settings::log_driver(Some(driver))?;
+            let driver = crate::services::log_driver_over(spec.log_driver.as_ref(), driver);
+            spec.log_driver = settings::log_driver(Some(&driver))?;
         }
         let was_locked = spec.autolock;
         spec.autolock = change.autolock.unwrap_or(was_locked);
@@ -293,7 +295,7 @@ impl SwarmChange {
     /// # Errors
     /// [`ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        settings::log_driver(self.log_driver.as_ref())?;
+        settings::log_driver(self.log_driver.as_ref().filter(|driver| driver.name.is_some()))?;
         check_certificate_expiry(self.node_cert_expiry_ns)
     }
 }

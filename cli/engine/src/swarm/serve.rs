@@ -21,6 +21,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::executor::NodeExecutor;
 pub use crate::executor::Registries;
+use crate::swarm::log;
 use crate::swarm::metrics::{self, Metrics, MetricsAddress};
 
 /// How often it is looked whether a network has come.
@@ -80,6 +81,7 @@ impl Engine {
             vitals: Vitals::default(),
         };
         let mut beside = tokio::task::JoinSet::new();
+        beside.spawn(log::keep_short(log::path(self)));
         beside.spawn(start_waiting(runtime.clone()));
         beside.spawn(janitor(self.clone(), runtime, stirred));
         if let Some(listener) = scraped {

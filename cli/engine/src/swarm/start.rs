@@ -47,7 +47,7 @@ impl Agent {
         if let Ok(client) = Client::connect(&socket).await {
             return Ok(Self { client, started: None });
         }
-        let log = log_file(engine);
+        let log = super::log::path(engine);
         let said_before = std::fs::metadata(&log).map_or(0, |metadata| metadata.len());
         let mut child = spawn(engine, program, &log)?;
         let deadline = Instant::now() + PATIENCE;
@@ -84,11 +84,6 @@ async fn end(child: &mut Child) {
     if tokio::time::timeout(FAREWELL, child.wait()).await.is_err() {
         child.kill().await.ok();
     }
-}
-
-/// Where a detached agent logs.
-fn log_file(engine: &Engine) -> PathBuf {
-    engine.roots().root.join("agent.log")
 }
 
 fn spawn(engine: &Engine, agent: &AgentProgram, log: &Path) -> Result<Child> {

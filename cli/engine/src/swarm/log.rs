@@ -1,0 +1,71 @@
+//! What an agent that was started detached has to say. No service manager bounds that file, and it shares its disk with raft.
+
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::blocking::aside;
+use crate::engine::Engine;
+use crate::error::{Error, chain_of};
+
+/// A longer log is begun anew, and so much of it is kept beside it.
+const BYTES_MAX: u64 = 10 << 20;
+/// How often its length is looked at.
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// Where it is.
+pub(super) fn path(engine: &Engine) -> PathBuf {
+    engine.roots().root.join("agent.log")
+}
+
+/// Rotates it, for as long as the agent is there.
+pub(super) async fn keep_short(log: PathBuf) {
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let log = log.clone();
+        if let Err(error) = aside(move || rotate(&log, BYTES_MAX).map_err(Error::file("rotate", &log))).await {
+            tracing::warn!(error = chain_of(&error), "earlier lines of the log may be lost");
+        }
+    }
+}
+
+/// The file stays the same, as its writers have it open.
+fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
+    let Some(length) = log.metadata().ok().map(|it| it.len()).filter(|length| *length > bytes_max) else {
+        return Ok(());
+    };
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "nothing is written: no line is to come between the copy and the cut"
+    )]
+    let _silence = io::stderr().lock();
+    let mut file = File::options().read(true).write(true).open(log)?;
+    file.seek(SeekFrom::Start(length - bytes_max))?;
+    let kept = File::create(log.with_extension("log.1")).and_then(|mut earlier| io::copy(&mut file, &mut earlier));
+    // On a full disk most of all.
+    file.set_len(0)?;
+    kept.map(drop)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn a_long_log_is_begun_anew_under_its_writer() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = ["agent.log.1", "agent.log"].map(|name| directory.path().join(name));
+        rotate(&paths[1], 4).unwrap();
+        let mut writer = File::options().create(true).append(true).open(&paths[1]).unwrap();
+        for (said, left) in [("abcd", ["", "abcd"]), ("ef", ["cdef", ""]), ("g", ["cdef", "g"]), ("hijk", ["hijk", ""])]
+        {
+            writer.write_all(said.as_bytes()).unwrap();
+            rotate(&paths[1], 4).unwrap();
+            assert_eq!(paths.each_ref().map(|path| std::fs::read_to_string(path).unwrap_or_default()), left);
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Tasks whose containers are met by others than their agent: a user on their machine, a job that tidies up, the machine's end.
+
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use skep_tests::swarm::{self, wait_running};
+use skep_tests::{Lab, Node, wait_until};
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+fn one_node() -> Lab {
+    let lab = Lab::new(1).unwrap();
+    swarm::init(lab.node(1));
+    lab
+}
+
+/// Its program ends well when it is told to.
+fn create(node: &Node, name: &str, flags: &[&str]) {
+    let program = ["busybox", "sh", "-c", "trap 'exit 0' TERM; touch /up; sleep 100000 & wait"];
+    node.skep(&[&["service", "create", "-d", "--restart-delay", "0s", "--name", name], flags, &program].concat()).ok();
+}
+
+/// The container of a service, once its program listens for the signal.
+fn up(node: &Node, service: &str) -> String {
+    wait_running(node, service, 1);
+    let container = swarm::container_of(node, service);
+    node.skep(&["exec", &container, "sh", "-c", "until test -e /up; do sleep 0.1; done"]).ok();
+    container
+}
+
+/// Returns the error of the task.
+fn wait_state(node: &Node, service: &str, state: &str) -> String {
+    wait_until(LIMIT, state, || {
+        let all = swarm::tasks(node, service);
+        all.iter().find(|task| task.current.starts_with(state)).map(|task| task.error.clone()).ok_or(format!("{all:?}"))
+    })
+}
+
+#[test]
+fn nobody_starts_a_task_again_beside_its_successor() {
+    let lab = one_node();
+    let node = lab.node(1);
+    create(node, "s", &["--single"]);
+    let first = up(node, "s");
+    node.skep(&["stop", &first]).ok();
+    wait_state(node, "s", "Complete");
+    let second = up(node, "s");
+    node.skep(&["start", &first]).fails_saying(1, &["service update --force"]);
+    node.skep(&["restart", &second]).fails_saying(1, &["service update --force"]);
+    assert_eq!(swarm::containers(node), [second]);
+}
+
+#[test]
+fn a_task_that_is_stopped_with_its_machine_has_not_completed() {
+    let lab = one_node();
+    let node = lab.node(1);
+    create(node, "s", &["--restart-condition", "on-failure"]);
+    let init = node.skep(&["inspect", "--format", "{{.State.Pid}}", &up(node, "s")]).ok();
+    let status = std::fs::read_to_string(format!("/proc/{init}/status")).unwrap();
+    let shim = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap();
+    kill(Pid::from_raw(shim.trim().parse().unwrap()), Signal::SIGTERM).unwrap();
+    assert!(wait_state(node, "s", "Failed").contains("machine"));
+    wait_running(node, "s", 1);
+}
+
+#[test]
+fn an_unhealthy_task_has_failed_also_where_its_agent_has_missed_the_end() {
+    let lab = one_node();
+    let node = lab.node(1);
+    let check = ["--health-cmd", "test ! -e /sick", "--health-interval", "200ms", "--health-retries", "1"];
+    create(node, "s", &check);
+    let first = up(node, "s");
+    node.stop_agent();
+    node.skep(&["exec", &first, "touch", "/sick"]).ok();
+    wait_until(LIMIT, "it to be unhealthy", || {
+        let said = node.skep(&["inspect", "--format", "{{.State.Health.Status}}", &first]).ok();
+        (said == "unhealthy").then_some(()).ok_or(said)
+    });
+    // As an agent has asked for it before its own end.
+    node.skep(&["stop", &first]).ok();
+    node.start_agent().unwrap();
+    swarm::wait_status(node, "node1", "Ready");
+    assert!(wait_state(node, "s", "Failed").contains("unhealthy"));
+}
+
+#[test]
+fn a_task_that_waits_outlasts_a_prune() {
+    let lab = one_node();
+    let node = lab.node(1);
+    create(node, "web", &["--after", "db=healthy", "--restart-condition", "none"]);
+    wait_state(node, "web", "Ready");
+    node.skep(&["system", "prune", "-af", "--volumes"]).ok();
+    create(node, "db", &[]);
+    wait_running(node, "web", 1);
+}
+
+#[test]
+fn a_service_has_started_when_its_program_runs_and_not_before() {
+    let lab = one_node();
+    let node = lab.node(1);
+    create(node, "web", &["--after", "db=started"]);
+    wait_state(node, "web", "Ready");
+    create(node, "db", &["--entrypoint", "/missing", "--health-cmd", "false", "--health-start-period", "1h"]);
+    wait_state(node, "db", "Failed");
+    wait_state(node, "web", "Ready");
+    node.skep(&["service", "update", "-d", "--entrypoint", "env", "db"]).ok();
+    wait_running(node, "web", 1);
+}
