@@ -108,6 +108,31 @@ pub(crate) fn median(values: &[f64]) -> f64 {
     sorted.get(sorted.len() / 2).copied().unwrap_or_default()
 }
 
+/// One figure as a part of another that was taken right beside it, many times.
+pub(crate) struct Part {
+    median: f64,
+    /// Where the true median is in 19 cases of 20.
+    within: [f64; 2],
+}
+
+impl Part {
+    /// Pair by pair. The interval is the sign test's: about the root of their number to either side of the middle.
+    pub(crate) fn of(values: &[f64], others: &[f64]) -> Self {
+        let mut parts: Vec<f64> = values.iter().zip(others).map(|(value, other)| value / other).collect();
+        parts.sort_by(f64::total_cmp);
+        let beyond = (parts.len() / 2).saturating_sub(parts.len().isqrt() + 1);
+        let within = [parts.get(beyond), parts.iter().nth_back(beyond)].map(|it| it.copied().unwrap_or_default());
+        Self { median: median(&parts), within }
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { median, within: [least, most] } = self;
+        write!(formatter, "{median:.2} [{least:.2}, {most:.2}]")
+    }
+}
+
 /// In milliseconds.
 pub(crate) fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0

@@ -12,12 +12,15 @@ use skep_tests::namespace::Namespace;
 use skep_tests::program::run;
 use skep_tests::{Lab, Node, dns, swarm, wait_until};
 
-use crate::measure::median;
+use crate::measure::{Part, median};
 use crate::metrics;
 use crate::services::make_services;
 
 /// How long each load lasts, in seconds.
 const LOAD_S: &str = "2";
+/// The same where ways are compared, each so many times in a round: a machine's speed changes within seconds.
+const TURN_S: &str = "0.25";
+const TURNS: usize = 6;
 /// Clients at the same time.
 const CLIENTS: &str = "16";
 /// Their first address. The nodes' way to it is the one to anywhere.
@@ -63,7 +66,8 @@ impl Way {
     /// The same, from the address that the last clients had.
     fn load_as_before(&self, is_new: bool, seconds: &str) -> Result<(f64, u64)> {
         let mut command = self.from.command();
-        command.args(["wrk", "-t1", "-c", CLIENTS, "-d", seconds]);
+        // It knows whole seconds only, and tells what it has seen when it is interrupted.
+        command.args(["timeout", "--preserve-status", "-s", "INT", seconds, "wrk", "-t1", "-c", CLIENTS, "-d", "60"]);
         // The server ends connections by itself, but for one page.
         let page = if is_new { "" } else { "lasting" };
         let said = run(command.arg(format!("http://{}/{page}", self.to)))?.success()?;
@@ -94,7 +98,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     let _agent = metrics::agent(far)?;
     swarm::init(near);
     swarm::join(near, far, "worker").ok();
-    by_hand(plain, near.address)?;
+    by_hand(plain, near)?;
     near.skep(&["run", "-d", "--name", "own", "--network", "host", "nginx"]).ok();
     near.skep(&["run", "-d", "--name", "published", "-p", "8081:80", "nginx"]).ok();
     near.skep(&["network", "create", "-d", "overlay", "--attachable", "app"]).ok();
@@ -109,7 +113,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         Way::new("mesh, no task there", outside, at(far, 8080), [Some(0.6), None]),
         Way::new("run -p", outside, at(near, 8081), [Some(0.9), None]),
         Way::new("by hand: a veth and one rule", outside, at(plain, 8081), [None, None]),
-        Way::new("by hand: passed on to another node", outside, at(plain, 8080), [None, None]),
+        Way::new("by hand: one rule and a tunnel", outside, at(plain, 8080), [None, None]),
         Way::new("own namespace, from 127.0.0.1", inside, (Ipv4Addr::LOCALHOST, 80), [None, None]),
         Way::new("run -p, from 127.0.0.1", inside, (Ipv4Addr::LOCALHOST, 8081), [Some(0.9), None]),
     ];
@@ -135,12 +139,12 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
 /// Prints what the ways make of so many rounds.
 fn compare(ways: &mut [Way], rounds: usize) -> Result<()> {
     ways.iter_mut().for_each(|way| way.loads = Default::default());
-    for round in 0..rounds {
+    for round in 0..rounds * TURNS {
         let count = ways.len();
         for turn in 0..count {
             let way = &mut ways[if round.is_multiple_of(2) { turn } else { count - 1 - turn }];
             for (kind, is_new) in [true, false].into_iter().enumerate() {
-                let (rate, _) = way.load(is_new, LOAD_S)?;
+                let (rate, _) = way.load(is_new, TURN_S)?;
                 way.loads[kind].push(rate);
             }
         }
@@ -154,27 +158,27 @@ fn show_bridged_to_rules(at: &Namespace, value: &'static str) -> Result<()> {
 }
 
 /// The least that it takes, on a node without any rule of ours: port 8081 leads to a server in a namespace of its own, with no
-/// bridge and no filter, and 8080 to the one of another node, with no tunnel and no namespace.
-fn by_hand(node: &Node, other: Ipv4Addr) -> Result<()> {
-    node.skep(&["run", "-d", "--name", "plain", "--network", "none", "nginx"]).ok();
-    let inside = namespace_of(node, "plain");
-    tool(&node.namespace, &format!("ip link add hand type veth peer name eth0 netns {}", inside.net.display()))?;
-    for (at, link, address) in [(&node.namespace, "hand", "10.251.0.1/24"), (&inside, "eth0", "10.251.0.2/24")] {
-        tool(at, &format!("ip address add {address} dev {link}"))?;
-        tool(at, &format!("ip link set {link} up"))?;
+/// bridge and no filter, and 8080 to such a one on the `other` node, which has the end of a tunnel to itself.
+fn by_hand(node: &Node, other: &Node) -> Result<()> {
+    let [here, there] = [node, other].map(|node| {
+        node.skep(&["run", "-d", "--name", "plain", "--network", "none", "nginx"]).ok();
+        namespace_of(node, "plain")
+    });
+    let tunnel = |to: &Node| format!("type vxlan id 79 dstport 4792 srcport 49152 49279 remote {}", to.address);
+    tool(&node.namespace, &format!("ip link add here type veth peer name eth1 netns {}", here.net.display()))?;
+    tool(&node.namespace, &format!("ip link add there {}", tunnel(other)))?;
+    tool(&other.namespace, &format!("ip link add eth1 netns {} {}", there.net.display(), tunnel(node)))?;
+    for (inside, link, subnet) in [(&here, "here", "10.251.0"), (&there, "there", "10.252.0")] {
+        for (at, link, host) in [(&node.namespace, link, 1), (inside, "eth1", 2)] {
+            tool(at, &format!("ip address add {subnet}.{host}/24 dev {link}"))?;
+            tool(at, &format!("ip link set {link} up"))?;
+        }
+        tool(inside, &format!("ip route add default via {subnet}.1"))?;
     }
-    tool(&inside, "ip route add default via 10.251.0.1")?;
     node.namespace.inside(|| Ok(std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?))?;
-    let rules = format!(
-        "table ip hand {{\n\
-         chain in {{ type nat hook prerouting priority -100\n\
-         tcp dport 8081 dnat to 10.251.0.2:80\n tcp dport 8080 dnat to {other}:80\n }}\n\
-         chain out {{ type nat hook postrouting priority 100\n ip daddr {other} masquerade\n }}\n}}"
-    );
-    node.namespace.tool(&["nft", &rules])?;
-    // All clients appear as this node there, whose ports would soon be used up.
-    let ended = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_time_wait";
-    node.namespace.inside(move || Ok(std::fs::write(ended, "1")?))
+    let rules = "table ip hand {\n chain in { type nat hook prerouting priority -100\n\
+                 tcp dport 8081 dnat to 10.251.0.2:80\n tcp dport 8080 dnat to 10.252.0.2:80\n }\n}";
+    node.namespace.tool(&["nft", rules]).map(drop)
 }
 
 /// Where a container's network is.
@@ -188,16 +192,16 @@ fn print(ways: &[Way]) {
     println!(
         "\nrequests a second of nginx ({CLIENTS} clients); in brackets: as parts of those in its node's own namespace"
     );
-    println!("{:36}{:>24}{:>24}", "", "new connections", "lasting connections");
+    println!("{:36}{:>34}{:>34}", "", "new connections", "lasting connections");
     for way in ways {
         // Who asks from 127.0.0.1 is compared with who does the same.
         let beside = ways.iter().find(|first| first.to.ip().is_loopback() == way.to.ip().is_loopback()).unwrap_or(way);
         print!("{:36}", way.name);
         for (kind, promised) in way.promised.iter().enumerate() {
-            let (rate, other) = (median(&way.loads[kind]), median(&beside.loads[kind]));
-            let part = if way.to == beside.to { String::new() } else { format!(" ({:.2})", rate / other) };
+            let (rate, part) = (median(&way.loads[kind]), Part::of(&way.loads[kind], &beside.loads[kind]));
+            let part = if way.to == beside.to { String::new() } else { format!(" ({part})") };
             let goal = promised.map(|goal| format!(" ≥{goal}")).unwrap_or_default();
-            print!("{:>24}", format!("{rate:.0}{part}{goal}"));
+            print!("{:>34}", format!("{rate:.0}{part}{goal}"));
         }
         println!();
     }
@@ -288,22 +292,21 @@ fn tunnels(lab: &Lab, rounds: usize) -> Result<()> {
     let (first, second) = (bridged_by_hand(near, far, 1)?, bridged_by_hand(far, near, 2)?);
     let ways = [plain, (server, client, address), (first, second, Ipv4Addr::new(10, 249, 0, 1))];
     let mut found: [[Vec<f64>; 2]; 3] = Default::default();
-    for _ in 0..rounds {
+    for _ in 0..rounds * TURNS {
         for (way, (server, client, address)) in ways.iter().enumerate() {
             let (rate, latency) = stream(server, client, *address)?;
             found[way][0].push(rate);
             found[way][1].push(latency);
         }
     }
-    let [hand, overlay, bridged] = found.map(|[rates, latencies]| (median(&rates), median(&latencies)));
+    let [hand, overlay, bridged] = &found;
+    let parts = |of: &[Vec<f64>; 2]| [0, 1].map(|kind| Part::of(&of[kind], &hand[kind]));
+    let ([rate, latency], [of_rate, of_latency]) = (overlay.each_ref().map(|all| median(all)), parts(overlay));
     println!(
-        "overlay: {:.0} MB/s ({:.2} of a VXLAN made by hand, ≥0.97), {:.1} µs there and back ({:.2}, ≤1.05)",
-        overlay.0,
-        overlay.0 / hand.0,
-        overlay.1,
-        overlay.1 / hand.1
+        "overlay: {rate:.0} MB/s ({of_rate} of a VXLAN made by hand, ≥0.97), {latency:.1} µs there and back ({of_latency}, ≤1.05)"
     );
-    println!("by hand, behind a veth and a bridge: {:.2}, and {:.2}", bridged.0 / hand.0, bridged.1 / hand.1);
+    let [of_rate, of_latency] = parts(bridged);
+    println!("by hand, behind a veth and a bridge: {of_rate}, and {of_latency}");
     Ok(())
 }
 
@@ -363,7 +366,7 @@ fn stream(server: &Namespace, client: &Namespace, address: Ipv4Addr) -> Result<(
         }
         let latency = begun.elapsed().as_secs_f64() * 1e6 / f64::from(PINGS);
         let (octets, begun) = (vec![7; PIECE], Instant::now());
-        while begun.elapsed() < Duration::from_secs(1) {
+        while begun.elapsed() < Duration::from_millis(250) {
             stream.write_all(&octets)?;
         }
         Ok((latency, begun))
