@@ -8,6 +8,7 @@ use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(30);
+const NOWHERE: &str = "node.hostname==none";
 
 fn one_node() -> Lab {
     let lab = Lab::new(1).unwrap();
@@ -88,10 +89,11 @@ fn an_unhealthy_task_has_failed_also_where_its_agent_has_missed_the_end() {
 fn a_task_that_waits_outlasts_a_prune() {
     let lab = one_node();
     let node = lab.node(1);
+    create(node, "db", &["--constraint", NOWHERE]);
     create(node, "web", &["--after", "db=healthy", "--restart-condition", "none"]);
     wait_state(node, "web", "Ready");
     node.skep(&["system", "prune", "-af", "--volumes"]).ok();
-    create(node, "db", &[]);
+    node.skep(&["service", "update", "-d", "--constraint-rm", NOWHERE, "db"]).ok();
     wait_running(node, "web", 1);
 }
 
@@ -99,9 +101,11 @@ fn a_task_that_waits_outlasts_a_prune() {
 fn a_service_has_started_when_its_program_runs_and_not_before() {
     let lab = one_node();
     let node = lab.node(1);
+    create(node, "db", &["--constraint", NOWHERE]);
     create(node, "web", &["--after", "db=started"]);
     wait_state(node, "web", "Ready");
-    create(node, "db", &["--entrypoint", "/missing", "--health-cmd", "false", "--health-start-period", "1h"]);
+    let broken = ["--entrypoint", "/missing", "--health-cmd", "false", "--health-start-period", "1h"];
+    node.skep(&[&["service", "update", "-d", "--constraint-rm", NOWHERE][..], &broken, &["db"]].concat()).ok();
     wait_state(node, "db", "Failed");
     wait_state(node, "web", "Ready");
     node.skep(&["service", "update", "-d", "--entrypoint", "env", "db"]).ok();
