@@ -66,8 +66,8 @@ impl Way {
     /// The same, from the address that the last clients had.
     fn load_as_before(&self, is_new: bool, seconds: &str) -> Result<(f64, u64)> {
         let mut command = self.from.command();
-        // It knows whole seconds only, and tells what it has seen when it is interrupted.
-        command.args(["timeout", "--preserve-status", "-s", "INT", seconds, "wrk", "-t1", "-c", CLIENTS, "-d", "60"]);
+        // It knows whole seconds only, and tells what it has seen when it is interrupted; not while it still begins.
+        command.args(["timeout", "--preserve-status", "-s", "INT", seconds, "wrk", "-t1", "-c", CLIENTS, "-d", LOAD_S]);
         // The server ends connections by itself, but for one page.
         let page = if is_new { "" } else { "lasting" };
         let said = run(command.arg(format!("http://{}/{page}", self.to)))?.success()?;
