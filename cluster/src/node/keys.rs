@@ -148,6 +148,15 @@ impl Keys {
         self.save(&self.disk.newest(), self.lock())
     }
 
+    /// They stay sealed as they are, but follow none of the swarm's changes: one made anew of an older state counts those
+    /// again from there.
+    ///
+    /// # Errors
+    /// As [`Keys::change`].
+    pub(super) fn forget_version(&self) -> Result<(), NodeError> {
+        self.save(&self.disk.bytes(), Lock { version: 0, ..self.lock() })
+    }
+
     /// A fresh key in the clear, for a node that is no manager any more and has nothing that is sealed.
     ///
     /// # Errors

@@ -52,7 +52,14 @@ pub(super) async fn keep(
 async fn follow(raft: &Arc<RaftNode>, parts: &Parts, view: &View, settled: &mut bool) -> Result<(), NodeError> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
     let keys = parts.files.keys();
-    let wanted = (cluster.unlock_version > keys.lock_version()).then(|| Lock::of(cluster)).transpose()?;
+    let is_due = if keys.are_locked() && keys.lock_version() == 0 {
+        // The lock is of a log that is gone. It gives way to any, also to none: so not by a view from before this member.
+        let own = view.nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.as_ref());
+        own.is_some_and(|status| status.raft_id == raft.id())
+    } else {
+        cluster.unlock_version > keys.lock_version()
+    };
+    let wanted = is_due.then(|| Lock::of(cluster)).transpose()?;
     *settled = wanted.is_none() && (*settled || parts.files.is_settled()?);
     if *settled {
         return Ok(());

@@ -99,6 +99,15 @@ impl Manager {
             snapshot_interval: parts.snapshot_interval,
         })
         .await?;
+        // Not while a former log is there, whose snapshot may be from before the lock.
+        if first.is_none()
+            && raft.is_pristine()
+            && parts.files.keys().lock_version() != 0
+            && let Err(error) = parts.files.keys().forget_version()
+        {
+            raft.shutdown().await;
+            return Err(error);
+        }
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (leading_sender, leading) = watch::channel(None);
         let ca = CaService::new(raft.clone(), parts.surroundings.clone(), parts.files.root_pem()?);
@@ -154,7 +163,9 @@ impl Manager {
         }
         let asking = ask_to_join(&self.raft, &self.parts);
         let asked = self.parts.surroundings.clock.limit(self.parts.timing.request(), asking).await;
-        if asked.is_ok_and(|answer| answer.is_err_and(|status| is_removed(&status))) {
+        // Who leads was not removed: it has gone on alone, and the answer is from those whom it has left.
+        let leads = self.raft.leadership().borrow().leading;
+        if !leads && asked.is_ok_and(|answer| answer.is_err_and(|status| is_removed(&status))) {
             self.membership.send_replace(Membership::Removed);
         }
     }

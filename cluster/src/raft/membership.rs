@@ -47,7 +47,7 @@ pub(crate) enum MembershipError {
         "the swarm's state has parts that the release of skep on this node does not know: upgrade it and try again"
     )]
     Outdated,
-    /// The number has been in use before.
+    /// The number has been in use before, in this raft or in one that it has replaced.
     #[error("this manager's raft id was removed from the swarm: delete its swarm directory and join it again")]
     Removed,
     /// Nobody would be left.
@@ -82,6 +82,7 @@ impl RaftNode {
             return Err(MembershipError::Removed);
         }
         self.probe(&node.addr).await?;
+        self.refuse_foreign_log(raft_id, &node.addr).await?;
         let stale: Vec<Member> =
             self.members().into_iter().filter(|m| m.node_id == node.node_id && m.raft_id != raft_id).collect();
         for member in stale {
@@ -265,6 +266,34 @@ impl RaftNode {
                 self.settings.peers.forget(addr);
                 Err(unreachable(crate::wire::explain(&status)))
             }
+        }
+    }
+
+    /// Only members are sent entries: what another has may be from before the swarm was made anew, of a state too old to
+    /// name its number as removed. Raft would take them for its own.
+    async fn refuse_foreign_log(&self, raft_id: RaftId, addr: &str) -> Result<(), MembershipError> {
+        let is_member = || self.members().iter().any(|member| member.raft_id == raft_id);
+        if is_member() || !self.has_entries(addr).await? {
+            return Ok(());
+        }
+        // It will erase its log: a leader that was deposed must not say so to a voter whom its successor has added.
+        self.propose(Vec::new()).await?;
+        if is_member() { Ok(()) } else { Err(MembershipError::Removed) }
+    }
+
+    /// Whether the manager at `addr` has anything in its log.
+    async fn has_entries(&self, addr: &str) -> Result<bool, MembershipError> {
+        let unreachable = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
+        let channel = self.settings.peers.channel(addr).map_err(|error| unreachable(error.to_string()))?;
+        let mut request = Request::new(PositionRequest {});
+        request.set_timeout(self.settings.timing.connect());
+        match RaftMembershipClient::new(channel).position(request).await {
+            Ok(answer) => Ok(answer.into_inner().newest.is_some()),
+            // It has a state, in which this leader is no manager.
+            Err(status) if status.code() == Code::PermissionDenied => Ok(true),
+            // An earlier release does not say.
+            Err(status) if status.code() == Code::Unimplemented => Ok(false),
+            Err(status) => Err(unreachable(crate::wire::explain(&status))),
         }
     }
 

@@ -499,3 +499,23 @@ async fn a_member_that_does_not_vote_yet_is_not_shown_as_a_manager() {
     assert!(shown("a") && !shown("b") && !shown("c"), "{listed:?}");
     first.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_comes_with_the_log_of_another_raft_has_to_begin_anew() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = new_root(SystemTime::now()).unwrap();
+    let new = member(&directory, &root, "a", listener().await).await;
+    let old = member(&directory, &root, "b", listener().await).await;
+    for alone in [&new, &old] {
+        alone.node.initialize().await.unwrap();
+        alone.leads().await;
+    }
+    old.write(0..10).await;
+    let node = Node { node_id: "b".into(), addr: old.node.settings.addr.clone() };
+    let added = tokio::time::timeout(LIMIT, new.node.add_member(old.node.id(), node)).await.unwrap();
+    assert!(matches!(added, Err(MembershipError::Removed)), "{added:?}");
+    assert_eq!(new.node.members().len(), 1);
+    new.write(0..1).await;
+    new.stop().await;
+    old.stop().await;
+}

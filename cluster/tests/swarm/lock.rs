@@ -1,13 +1,14 @@
 //! Managers whose keys are sealed on disk (`--autolock`).
 
-use skep_cluster::Error;
+use futures::TryStreamExt;
 use skep_cluster::api::{
-    ClusterSpec, GetClusterRequest, GetUnlockKeyRequest, InitRequest, LocalState, QuorumRequest, UnlockRequest,
-    UpdateClusterRequest,
+    ClusterSpec, GetClusterRequest, GetUnlockKeyRequest, InitRequest, LocalState, NodeRole, QuorumRequest, RestoreFrom,
+    SaveSnapshotRequest, UnlockRequest, UpdateClusterRequest,
 };
+use skep_cluster::{Error, backup};
 use skep_common::ErrorKind;
 
-use crate::lab::{TestNode, eventually, files, swarm};
+use crate::lab::{TestNode, eventually, files, set_role, swarm};
 
 const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"skep swarm unlock\" \
                       to unlock it.";
@@ -148,7 +149,7 @@ async fn a_locked_manager_that_is_demoted_starts_without_a_key() {
     let version = update(&managers[0], true, false).await.unwrap();
     follows(&managers[2], version).await;
     let id = managers[2].id().await;
-    crate::lab::set_role(&managers[0], &id, skep_cluster::api::NodeRole::Worker).await.unwrap();
+    set_role(&managers[0], &id, NodeRole::Worker).await.unwrap();
     eventually("it is a worker", || async {
         let info = managers[2].info().await;
         (!info.control_available && info.unlock_version == 0).then_some(())
@@ -170,4 +171,43 @@ async fn a_forced_new_swarm_is_locked_where_that_is_asked_for() {
     node.run();
     assert_eq!(node.info().await.state(), LocalState::Locked);
     unlock(&node, &key).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manager_younger_than_the_restored_state_keeps_neither_its_log_nor_its_lock() {
+    let [mut first, mut late] = ["m1", "m2"].map(TestNode::start);
+    first.init().await;
+    late.join(&first.tokens().await.0, &first).await.unwrap();
+    let (id, key) = (late.id().await, backup::new_key());
+    let parts = first.client().await.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await.unwrap();
+    let parts: Vec<_> = parts.map_ok(|part| part.data).try_collect().await.unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), parts.concat()).unwrap();
+
+    set_role(&first, &id, NodeRole::Manager).await.unwrap();
+    let before = eventually("its vote", || async { first.node(&id).await?.manager_status }).await;
+    follows(&late, update(&first, true, false).await.unwrap()).await;
+    let lost = unlock_key(&first).await;
+    late.kill();
+    first.kill();
+
+    let mut restored = TestNode::start("m1");
+    restored.addr.clone_from(&first.addr);
+    let restore = Some(RestoreFrom { path: file.path().to_string_lossy().into_owned(), key });
+    let request = InitRequest { listen_addr: restored.addr.clone(), restore, ..InitRequest::default() };
+    restored.client().await.init(request).await.unwrap();
+    set_role(&restored, &id, NodeRole::Manager).await.unwrap();
+    eventually("the role", || async { restored.node(&id).await.filter(|node| node.role() == NodeRole::Manager) }).await;
+    late.run();
+    unlock(&late, &lost).await.unwrap();
+    let after = eventually("its new vote", || async { restored.node(&id).await?.manager_status }).await;
+    assert_ne!(after.raft_id, before.raft_id);
+    eventually("no lock, as saved", || async { places(&late, b"PRIVATE KEY").pop() }).await;
+
+    // This change has the number of the one that was lost.
+    follows(&late, update(&restored, true, false).await.unwrap()).await;
+    let new = unlock_key(&restored).await;
+    late.kill();
+    late.run();
+    unlock(&late, &new).await.unwrap();
 }
