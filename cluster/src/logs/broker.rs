@@ -266,3 +266,58 @@ impl LogBroker {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::StoreAction;
+    use crate::model::{LogOrder, Service, Task, TaskState, TaskStatus};
+    use crate::store::{MemoryStore, create};
+
+    type Orders = mpsc::Receiver<Result<SubscriptionMessage, Status>>;
+
+    fn task(id: &str, state: TaskState) -> StoreAction {
+        let status = TaskStatus { state, ..TaskStatus::default() };
+        create(Task { id: id.into(), service_id: "s".into(), node_id: "n".into(), status, ..Task::default() })
+    }
+
+    /// Somebody follows these tasks with `--tail 0`, and has all that there was; what their node is asked from then on.
+    async fn followed(mut tasks: Vec<StoreAction>) -> (LogBroker, Lines, Orders) {
+        let store = Arc::new(MemoryStore::new());
+        tasks.push(create(Service { id: "s".into(), ..Service::default() }));
+        store.propose(tasks).await.unwrap();
+        let broker = LogBroker::new(store, Surroundings::system(), CancellationToken::new());
+        let (sender, mut orders) = mpsc::channel(NODE_DEPTH);
+        broker.shared.nodes().insert("n".into(), Listener { sender, cut: CancellationToken::new(), number: 0 });
+        let options = LogOptions { follow: true, tail: Some(0), ..LogOptions::default() };
+        let lines = broker.service_logs("s", options, BTreeMap::new()).unwrap();
+        asked(&mut orders).await;
+        assert!(broker.shared.readers().values().all(|reader| reader.try_send(News::Done(String::new())).is_ok()));
+        (broker, lines, orders)
+    }
+
+    /// The tasks and the tail of the next order.
+    async fn asked(orders: &mut Orders) -> (Vec<TaskId>, Option<u64>) {
+        match LogOrder::from(orders.recv().await.unwrap().unwrap()) {
+            LogOrder::Read { task_ids, options, .. } => (task_ids, options.tail),
+            _ => (Vec::new(), None),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_task_that_does_not_run_yet_waits_for_the_end_of_no_other_log() {
+        let tasks = vec![task("a", TaskState::Running), task("b", TaskState::Starting), task("c", TaskState::Starting)];
+        let (_broker, _lines, mut orders) = followed(tasks).await;
+        for id in ["a", "b", "c"] {
+            assert_eq!(asked(&mut orders).await.0, [TaskId::from(id)]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_task_that_comes_while_a_tail_is_followed_is_read_from_its_first_line() {
+        let (broker, _lines, mut orders) = followed(vec![task("a", TaskState::Running)]).await;
+        assert_eq!(asked(&mut orders).await, (vec![TaskId::from("a")], Some(0)));
+        broker.shared.store.propose(vec![task("b", TaskState::Failed)]).await.unwrap();
+        assert_eq!(asked(&mut orders).await, (vec![TaskId::from("b")], None));
+    }
+}

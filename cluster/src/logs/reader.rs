@@ -73,6 +73,8 @@ pub(super) struct Reader {
     options: LogOptions,
     /// All that there was has been said: what comes is passed on at once.
     live: bool,
+    /// Tasks that may have said something before the reader came: a tail is of these only.
+    earlier: BTreeSet<TaskId>,
     /// Tasks whose node was asked.
     asked: BTreeSet<TaskId>,
     /// Until then, a node that does not listen is waited for: it does so again in a moment where it or its manager was
@@ -111,8 +113,12 @@ async fn next_news(open: &mut BTreeMap<String, Open>) -> (String, News) {
 impl Reader {
     pub(super) fn new(shared: Arc<Shared>, target: &str, options: LogOptions, last: BTreeMap<TaskId, i64>) -> Self {
         let now = shared.surroundings.clock.instant();
+        let view = shared.store.view();
+        let tasks = view.tasks_of_service(target).chain(view.tasks().get(target));
+        let earlier = tasks.filter(|task| task.state() >= TaskState::Starting).map(|task| task.id.clone()).collect();
         Self {
             shared,
+            earlier,
             patient_until: now + PATIENCE,
             awaits: false,
             early: Vec::new(),
@@ -176,17 +182,19 @@ impl Reader {
     fn ask(&mut self, view: &View) -> bool {
         let target = self.target.as_str();
         let single = view.tasks().get(target);
-        let mut wanted: BTreeMap<(NodeId, Option<i64>), Vec<TaskId>> = BTreeMap::new();
+        let mut wanted: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
         for task in view.tasks_of_service(target).chain(single) {
             if task.state() >= TaskState::Assigned && !task.node_id.is_empty() && !self.asked.contains(&task.id) {
-                let key = (task.node_id.clone(), self.last.get(&task.id).copied());
+                // One that does not run yet is asked for again when its subscription ends, which another would keep open.
+                let is_alone = self.live && (task.state() < TaskState::Running || !self.earlier.contains(&task.id));
+                let key = (task.node_id.clone(), self.last.get(&task.id).copied(), is_alone.then_some(&task.id));
                 wanted.entry(key).or_default().push(task.id.clone());
             }
         }
         let gone = single.is_none() && !view.services().contains_key(target);
         let is_patient = self.shared.surroundings.clock.instant() < self.patient_until;
         self.awaits = false;
-        for ((node, last), task_ids) in wanted {
+        for ((node, last, _), task_ids) in wanted {
             let listener = self.shared.nodes().get(&node).cloned();
             if listener.is_some_and(|listener| self.subscribe(view, &node, &listener, last, &task_ids)) {
                 self.asked.extend(task_ids);
@@ -217,6 +225,8 @@ impl Reader {
         let mut options = LogOptions { follow: self.live, ..self.options.clone() };
         if let Some(last) = last {
             (options.tail, options.since_ns) = (None, last.saturating_add(1));
+        } else if self.live && !task_ids.iter().any(|id| self.earlier.contains(id)) {
+            options.tail = None;
         }
         let order = LogOrder::Read { id: id.clone(), task_ids: task_ids.to_vec(), options };
         let (sender, news) = mpsc::channel(DEPTH);
