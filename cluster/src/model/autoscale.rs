@@ -82,9 +82,15 @@ impl Service {
         let limits = self.spec.autoscale.as_ref()?;
         let now = self.scaled(replicas);
         let before = self.autoscale.unwrap_or(AutoscaleStatus { replicas: now, ..AutoscaleStatus::default() });
-        let mut status = before;
+        let mut status = AutoscaleStatus { replicas: now, ..before };
+        let wanted = match called_for(limits, load, running) {
+            // Those that are left have too much to do: none is spare of those that are missing.
+            more if more > running => called_for(limits, load, running.min(now)).max(now),
+            // One that runs beside the one that it replaces is no reason for another.
+            enough => enough.min(now),
+        };
         // Twice as many at most: what is new says little about its load.
-        let wanted = called_for(limits, load, running).min(now.saturating_mul(2).max(1));
+        let wanted = wanted.min(now.saturating_mul(2).max(1));
         let wanted = wanted.min(limits.max_replicas).max(limits.min_replicas);
         if wanted >= now {
             (status.fewer_since_ns, status.fewer_replicas) = (0, 0);
@@ -164,5 +170,34 @@ mod tests {
         assert_eq!(load, Load { cpu_percent: 200, memory_percent: 25 });
         assert_eq!(Load::average(&[load, Load::default()]), Some(Load { cpu_percent: 100, memory_percent: 12 }));
         assert_eq!(Load::average(&[]), None);
+    }
+
+    /// How many tasks a service has that had `replicas`, after `running` have had this load for long.
+    fn after(replicas: u64, running: u64, cpu_percent: u32) -> u64 {
+        let mut service = service();
+        for now_ns in [DOWN_AFTER_NS, 2 * DOWN_AFTER_NS] {
+            let load = Load { cpu_percent, memory_percent: 0 };
+            service.autoscale = service.follow(replicas, load, running, now_ns).or(service.autoscale);
+        }
+        service.scaled(replicas)
+    }
+
+    #[test]
+    fn a_task_beside_the_one_that_it_replaces_calls_for_no_other() {
+        assert_eq!([50, 70].map(|load| after(2, 3, load)), [2, 2]);
+        assert!(after(2, 3, 140) > 2);
+    }
+
+    #[test]
+    fn no_task_is_given_up_while_those_that_are_left_have_too_much_to_do() {
+        assert_eq!([100, 35].map(|load| after(10, 4, load)), [10, 2]);
+    }
+
+    #[test]
+    fn the_status_keeps_within_limits_that_were_changed() {
+        let status = AutoscaleStatus { replicas: 20, cpu_percent: 70, ..AutoscaleStatus::default() };
+        let service = Service { autoscale: Some(status), ..service() };
+        let status = service.follow(2, Load { cpu_percent: 70, memory_percent: 0 }, 10, SECOND_NS);
+        assert_eq!(status.map(|status| status.replicas), Some(10));
     }
 }

@@ -125,7 +125,7 @@ fn facts(service: &Service) -> ServiceFacts {
     ServiceFacts {
         image: service.spec.task.container.image.clone(),
         replicas: match service.spec.mode {
-            Mode::Replicated(replicas) => Some(replicas),
+            Mode::Replicated(replicas) => Some(service.scaled(replicas)),
             Mode::Global | Mode::ReplicatedJob(_) | Mode::GlobalJob => None,
         },
         update_state: service.update_status.as_ref().map(|status| status.state).unwrap_or_default().into(),
@@ -163,7 +163,7 @@ fn task_facts(task: &Task) -> TaskFacts {
 mod tests {
     use super::*;
     use crate::api::{ObjectKind, StoreAction, StoreTransaction};
-    use crate::model::{JobStatus, ServiceSpec, TaskStatus};
+    use crate::model::{Autoscale, AutoscaleStatus, JobStatus, ServiceSpec, TaskStatus};
     use crate::store::{create, remove, update};
 
     /// What is told of each transaction: the names of the objects before and after it.
@@ -233,5 +233,18 @@ mod tests {
         let past: Vec<_> = past.iter().map(|event| (event.time_ns, state(&event.before), state(&event.now))).collect();
         let running = Some(TaskState::Running);
         assert_eq!(past, [(8, None, running), (9, running, Some(TaskState::Failed))]);
+    }
+
+    #[test]
+    fn a_service_that_follows_its_load_is_told_of_when_it_gets_more_tasks() {
+        let mut swarm = Swarm::default();
+        let autoscale = Some(Autoscale { min_replicas: 1, max_replicas: 5, ..Autoscale::default() });
+        let spec = ServiceSpec { autoscale, mode: Mode::Replicated(1), ..ServiceSpec::default() };
+        swarm.commit(vec![create(Service { id: "s".into(), spec, ..Service::default() })]);
+        for (replicas, events) in [(1, 0), (2, 1)] {
+            let autoscale = Some(AutoscaleStatus { replicas, ..AutoscaleStatus::default() });
+            let measured = Service { autoscale, ..swarm.service() };
+            assert_eq!(swarm.commit(vec![update(measured)]).len(), events);
+        }
     }
 }
