@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::model::{
     Assignment, Assignments, Attachment, EndpointMode, NetworkEndpoint, NetworkId, NetworkService, Node, Service, Task,
-    TaskState,
+    TaskState, UpdateState,
 };
 use crate::store::{Changed, View};
 
@@ -28,6 +28,33 @@ pub(super) fn bare(address: &str) -> String {
 pub(super) fn reach<'a>(view: &'a View, node: &str) -> Option<(&'a str, bool)> {
     let node = view.nodes().get(node)?;
     Some((node.data_path()?, !node.is_down()))
+}
+
+/// What a node calls itself.
+pub(super) fn node_name<'a>(view: &'a View, node: &str) -> Option<&'a str> {
+    Some(view.nodes().get(node)?.hostname())
+}
+
+/// A task's host name, as its node makes it of the template. `None` where that does more than name fields.
+fn hostname(view: &View, task: &Task) -> Option<String> {
+    let mut parts = task.spec.container.hostname.split("{{");
+    let mut name = parts.next()?.to_owned();
+    for part in parts {
+        let (field, rest) = part.split_once("}}")?;
+        let slot = task.slot.to_string();
+        name.push_str(match field.trim() {
+            ".Service.ID" => task.service_id.as_str(),
+            ".Service.Name" => task.service_annotations.name.as_str(),
+            ".Node.Hostname" => node_name(view, &task.node_id)?,
+            ".Task.ID" => task.id.as_str(),
+            ".Task.Name" => task.name(),
+            ".Task.Slot" if task.slot > 0 => slot.as_str(),
+            ".Task.Slot" | ".Node.ID" => task.node_id.as_str(),
+            _ => return None,
+        });
+        name.push_str(rest);
+    }
+    Some(name)
 }
 
 struct Entries<'a> {
@@ -74,6 +101,12 @@ impl Entries<'_> {
         for network in networks {
             add(&network.target, network.aliases.clone(), Vec::new());
         }
+        // Without virtual addresses, only its update tells that tasks may still serve on a network that it has given up.
+        let is_through = matches!(service.update_state(), UpdateState::Completed | UpdateState::RollbackCompleted);
+        let left = service.previous_spec.iter().filter(|spec| !is_through && spec.endpoint.mode == EndpointMode::Dnsrr);
+        for network in left.flat_map(|spec| &spec.task.networks).filter(|network| !service.is_on(&network.target)) {
+            add(&network.target, network.aliases.clone(), Vec::new());
+        }
         // A service that was taken back has the addresses of its update until it gets others: those lead to no ports.
         for vip in &endpoint.virtual_ips {
             if view.networks().get(&vip.network_id).is_some_and(|network| network.spec.ingress) {
@@ -106,8 +139,14 @@ impl Entries<'_> {
         let answers = reach(self.view, &task.node_id).is_some_and(|(_, answers)| answers);
         let running = task.state() == TaskState::Running && answers;
         let wanted = task.is_wanted() && !task.status.draining;
+        // Who asks for a node means the machine.
+        let hostname =
+            hostname(self.view, task).filter(|name| Some(name.as_str()) != node_name(self.view, &task.node_id));
         for network in task.networks.iter().filter(|n| !n.address.is_empty()) {
-            let names = Some(task.name()).filter(|name| !name.is_empty());
+            // Who asks for its service is not led past the virtual address.
+            let mut taken = network.aliases.iter().chain([&task.service_annotations.name, &task.annotations.name]);
+            let host = hostname.as_deref().filter(|host| !taken.any(|name| name.eq_ignore_ascii_case(host)));
+            let names = std::iter::once(task.name()).chain(host).filter(|name| !name.is_empty());
             self.add_endpoint(NetworkEndpoint {
                 network_id: network.network_id.clone(),
                 address: bare(&network.address),
@@ -116,7 +155,7 @@ impl Entries<'_> {
                 task_id: task.id.clone(),
                 serving: running && wanted,
                 draining: running && !wanted,
-                names: names.into_iter().map(str::to_owned).collect(),
+                names: names.map(str::to_owned).collect(),
                 ..NetworkEndpoint::default()
             });
         }

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rpds::RedBlackTreeMapSync;
 
-use super::entries::{bare, entries, reach};
+use super::entries::{bare, entries, node_name, reach};
 use crate::api::ManagerPeer;
 use crate::model::{
     AssignedNetwork, Assignment, AssignmentKey as Key, Assignments, BlobId, Change, IpamConfig, Network, NetworkId,
@@ -370,9 +370,9 @@ fn reindex<K: Ord, V: Ord + Clone>(index: &mut BTreeMap<K, BTreeSet<V>>, member:
     }
 }
 
-/// A node that is reached elsewhere, or no more, takes along what is on it.
+/// A node that is reached elsewhere, or no more, or has another name, takes along what is on it.
 fn take_along(before: &View, view: &View, changed: &mut Changed) {
-    let moved = |id: &&NodeId| reach(before, id) != reach(view, id);
+    let moved = |id: &&NodeId| reach(before, id) != reach(view, id) || node_name(before, id) != node_name(view, id);
     let moved: BTreeSet<&NodeId> = changed.nodes.iter().filter(moved).collect();
     if moved.is_empty() {
         return;

@@ -434,3 +434,54 @@ fn an_address_that_a_service_has_of_its_update_leads_to_no_ports() {
     let has_ports = |told: &Assignment| matches!(told, Assignment::Service(service) if !service.ports.is_empty());
     assert!(!all_of(&view, "n1").values().any(has_ports));
 }
+
+#[test]
+fn a_task_is_found_by_its_host_name() {
+    let names = |hostname: &str| {
+        let mut view = view(&[("a", TaskState::Running, TaskState::Running)]);
+        let mut task = Task { slot: 2, ..Task::clone(&view.tasks()["a"]) };
+        task.annotations.name = "db.2.a".into();
+        task.service_annotations.name = "db".into();
+        task.networks[0].aliases = vec!["sql".into()];
+        task.spec.container.hostname = hostname.into();
+        commit(&mut view, vec![update(task)]);
+        let mut directory = Directory::new(view.clone());
+        let description = Some(NodeDescription { hostname: "host1".into(), ..NodeDescription::default() });
+        let described = update(Node { description, ..Node::clone(&view.nodes()["n1"]) });
+        commit(&mut view, vec![described]);
+        directory.advance(view);
+        let mut agent = Agent::default();
+        agent.hear(&directory.tables(), "n1");
+        match agent.known.remove(&Key::Endpoint("net".into(), "10.0.1.10".into())) {
+            Some(Assignment::Endpoint(endpoint)) => endpoint.names.clone(),
+            _ => Vec::new(),
+        }
+    };
+    assert_eq!(names("primary"), ["db.2.a", "primary"]);
+    assert_eq!(names("{{.Service.Name}}-{{ .Task.Slot }}"), ["db.2.a", "db-2"]);
+    assert_eq!(names("on-{{.Node.Hostname}}"), ["db.2.a", "on-host1"]);
+    for hostname in ["", "DB", "sql", "{{.Task.Name}}", "{{.Node.Hostname}}", "{{lower .Service.Name}}"] {
+        assert_eq!(names(hostname), ["db.2.a"], "{hostname}");
+    }
+}
+
+#[test]
+fn a_service_without_an_address_keeps_its_names_on_a_network_until_it_has_left() {
+    use crate::model::{EndpointMode, UpdateState, UpdateStatus};
+
+    let is_named = |state: Option<UpdateState>| {
+        let update_status = state.map(|state| UpdateStatus { state, ..UpdateStatus::default() });
+        let mut service = Service { id: "db".into(), update_status, ..Service::default() };
+        service.spec.endpoint.mode = EndpointMode::Dnsrr;
+        let mut before = service.spec.clone();
+        before.task.networks = vec![NetworkAttachmentSpec { target: "net".into(), ..Default::default() }];
+        service.previous_spec = Some(before);
+        let mut view = view(&[]);
+        commit(&mut view, vec![create(service)]);
+        all_of(&view, "n1").contains_key(&Key::Service("net".into(), "db".into()))
+    };
+    for state in [None, Some(UpdateState::Updating), Some(UpdateState::Paused), Some(UpdateState::Canary)] {
+        assert!(is_named(state), "{state:?}");
+    }
+    assert!(!is_named(Some(UpdateState::Completed)));
+}
