@@ -64,7 +64,7 @@ pub(crate) fn resolve(
     let way_out =
         endpoints.iter().find(|leg| leg.default_route).or_else(|| endpoints.iter().find(|leg| leg.leads_out()));
     let way_out = way_out.and_then(|leg| state.networks.get(&leg.network));
-    let binding = way_out.and_then(NetworkDefinition::binding);
+    let binding = way_out.and_then(NetworkDefinition::binding).or_else(|| ipv4_alone(&endpoints));
     // There, clients ask the container itself.
     let is_routed =
         |host: IpAddr| way_out.is_some_and(|network| network.gateway_mode(Family::of(host)) == GatewayMode::Routed);
@@ -91,6 +91,14 @@ fn published_families(endpoints: &[Endpoint]) -> Vec<Family> {
     let has_ipv6 = ports::published_ipv6_address(endpoints).is_some();
     let has_ipv4 = !has_ipv6 || endpoints.iter().any(|leg| leg.is_bridged() && leg.ipv4().is_some());
     Family::ALL.into_iter().filter(|family| if *family == Family::Ipv4 { has_ipv4 } else { has_ipv6 }).collect()
+}
+
+/// All addresses of IPv4, where only that family leads out. An internal network lets in nobody whom rules lead there over IPv6:
+/// without those, he is passed on ([`crate::Doors`]).
+fn ipv4_alone(endpoints: &[Endpoint]) -> Option<IpAddr> {
+    let over_ipv4 = endpoints.iter().any(|leg| leg.is_bridged() && leg.default_route);
+    let over_ipv6 = endpoints.iter().filter_map(|leg| leg.ipv6.as_ref()).any(|leg| leg.default_route);
+    (over_ipv4 && !over_ipv6).then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
 }
 
 /// Ports that name no host address are published on the one that their network has for them.

@@ -14,9 +14,10 @@ use crate::error::Error;
 use crate::files::NetPaths;
 use crate::ids::{NetworkId, SandboxId, ServiceId};
 use crate::intent::{
-    Balance, EndpointIntent, NetworkRef, NodeIntent, OverlayEndpoint, OverlayIntent, PublishedPort, SandboxIntent,
-    ServiceIntent,
+    Balance, EndpointIntent, NetworkRef, NodeIntent, OverlayEndpoint, OverlayIntent, PortMapping, PublishedPort,
+    SandboxIntent, ServiceIntent,
 };
+use crate::ipv6::Ipv6Pool;
 use crate::model::{Firewall, Route};
 use crate::nft::ruleset::Value;
 use crate::results::Backend;
@@ -552,4 +553,20 @@ fn contradictions_are_refused() {
     let mut sandbox = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
     sandbox.sysctls.insert("kernel.hostname".to_owned(), "x".to_owned());
     assert!(sandbox.validate().unwrap_err().to_string().contains("kernel.hostname"));
+}
+
+#[test]
+fn clients_over_ipv6_are_not_led_into_an_internal_network() {
+    let published_on = |internal: bool| -> Vec<String> {
+        let mut state = State { ports_elsewhere: true, ..state_with(Backend::Nftables) };
+        let pool = Ipv6Pool { subnet: "fd00:9::/64".parse().ok(), ..Ipv6Pool::default() };
+        let back = NetworkDefinition { internal, ipv6: Some(pool), ..local("two", "172.19.0.0/16") };
+        state.networks.insert(back.id.clone(), back);
+        let mut intent = sandbox_on(&[NetworkRef::Local(network_id("one")), NetworkRef::Local(network_id("two"))]);
+        let port = PortMapping { host_ip: None, host_port: Some(81), container_port: 80, protocol: PortProtocol::Tcp };
+        intent.ports = vec![port];
+        resolved(&state, &intent).sandbox.ports.iter().map(|port| port.host_ip.to_string()).collect()
+    };
+    assert_eq!(published_on(false), ["0.0.0.0", "::"]);
+    assert_eq!(published_on(true), ["0.0.0.0"]);
 }
