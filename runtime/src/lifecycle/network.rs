@@ -29,7 +29,7 @@ pub(crate) struct Joined {
     pub(crate) host_gateway: Option<Ipv4Addr>,
     /// Networks whose containers have names.
     named: Vec<NetworkId>,
-    /// Every network is internal.
+    /// No network leads out: all are internal, or it has left the last.
     internal: bool,
     /// What comes along with another container's network.
     pub(crate) shared: Option<Shared>,
@@ -175,7 +175,7 @@ impl Runtime {
             }
             other => other?,
         };
-        let internal = !sandbox.endpoints.is_empty() && !sandbox.endpoints.iter().any(Endpoint::leads_out);
+        let internal = !sandbox.endpoints.iter().any(Endpoint::leads_out);
         let is_named = record.config.extra_hosts.iter().any(|host| host.ends_with("host-gateway"));
         let bridge = || if is_named { self.net().networks().get("bridge").ok()?.gateway } else { None };
         let gateway = host_gateway(&sandbox).or_else(bridge);

@@ -16,6 +16,7 @@ pub(crate) const ALL: &[Case] = &[
     ("a_namespace_of_another_is_not_joined_by_number", a_namespace_of_another_is_not_joined_by_number),
     ("shared_memory_goes_with_the_ipc_namespace", shared_memory_goes_with_the_ipc_namespace),
     ("containers_of_a_network_find_each_other", containers_of_a_network_find_each_other),
+    ("who_is_on_no_network_asks_nobody_for_names", who_is_on_no_network_asks_nobody_for_names),
 ];
 
 fn a_published_port_answers(node: &Node) {
@@ -136,4 +137,25 @@ fn containers_of_a_network_find_each_other(node: &Node) {
         node.runtime.remove(&id, &RemoveOptions { force: true, volumes: true }).unwrap();
     }
     node.runtime.net().remove_network("meadow").unwrap();
+}
+
+fn who_is_on_no_network_asks_nobody_for_names(node: &Node) {
+    let spec = NetworkSpec { name: "heath".to_owned(), ..NetworkSpec::default() };
+    node.runtime.net().networks().create(&spec).unwrap();
+    let endpoint = EndpointConfig { network: "heath".to_owned(), ..EndpointConfig::default() };
+    let mut config = node.config(&["sleep", "1000"]);
+    config.network = NetworkMode::Endpoints;
+    config.endpoints = vec![endpoint.clone()];
+    let id = node.run(&config);
+    let path = node.runtime.roots().run_root.join("containers").join(&id).join("launch.json");
+    let asks_outside = || {
+        let launch: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
+        launch["dns"]["host_servers"].as_bool().unwrap()
+    };
+    node.runtime.disconnect_network(&id, "heath").unwrap();
+    assert!(!asks_outside());
+    node.runtime.connect_network(&id, endpoint).unwrap();
+    assert!(asks_outside());
+    node.runtime.remove(&id, &RemoveOptions { force: true, volumes: true }).unwrap();
+    node.runtime.net().remove_network("heath").unwrap();
 }
