@@ -364,6 +364,11 @@ impl Task {
         self.status.running_at_ns != 0 || ran(self.state())
     }
 
+    /// Whether the room that it has had on its node is for the next task in its place.
+    pub(crate) fn hands_room_on(&self) -> bool {
+        self.has_started() && self.job_iteration.is_none()
+    }
+
     /// Whether its container runs, and its health check has yet to say how it is.
     pub(crate) fn is_starting_up(&self) -> bool {
         self.state() == TaskState::Starting && self.status.container.as_ref().is_some_and(|it| it.pid != 0)

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use skep_common::duration::SECOND_NS;
 
 use crate::brain::{Brain, Decision, IdSource};
-use crate::model::{NodeId, Service, ServiceId, Task, TaskState};
+use crate::model::{NodeId, Place, Service, ServiceId, Task, TaskState};
 use crate::store::{Reader, View, update};
-use filters::Filter;
+use filters::{Filter, Refusal};
 use neighbours::{Demands, Pull};
 use nodes::{NodeInfo, Survey};
 use rank::Taste;
@@ -73,14 +73,22 @@ impl Brain for Scheduler {
         let demands = Demands::new(view);
         let (hearsay, taken) = (self.hearsay.as_ref(), BTreeSet::new());
         let mut round = Round { demands, nodes, hearsay, now_ns, taken, decision: Decision::default() };
+        let is_short = groups.values().flatten().any(|task| !task.status.err.is_empty());
+        let mut kept = if is_short { awaiting_successors(view) } else { Vec::new() };
         for ((claim, ..), tasks) in groups {
+            if claim == Claim::None {
+                round.keep_rooms(std::mem::take(&mut kept));
+            }
             let Some(first) = tasks.first() else { continue };
             let filter = Filter::new(first, &round.demands);
             let service = view.services().get(&first.service_id).map(AsRef::as_ref);
-            let (bound, free): (Vec<&Task>, Vec<&Task>) =
+            let (bound, mut free): (Vec<&Task>, Vec<&Task>) =
                 tasks.into_iter().partition(|task| bound_to(view, service, task).is_some());
             for task in bound {
                 round.confirm(task, bound_to(view, service, task), &filter);
+            }
+            if claim == Claim::Succeeds {
+                kept.extend(round.put_off(&mut free, &filter));
             }
             let followers = service.filter(|_| claim == Claim::Succeeds).map(|it| round.demands.followers(it));
             round.place(free, &filter, followers.unwrap_or_default());
@@ -104,8 +112,8 @@ fn pending(view: &View) -> BTreeMap<(Claim, &ServiceId, u64), Vec<&Task>> {
     let (mut groups, mut left) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
     for task in view.unassigned().filter(|task| task.state() == TaskState::Pending && task.is_wanted()) {
         let left: &BTreeSet<_> = left.entry(&task.service_id).or_insert_with(|| {
-            let former = view.tasks_of_service(&task.service_id).filter(|it| !it.is_wanted() && it.has_started());
-            former.filter(|it| it.job_iteration.is_none()).map(|it| it.place()).collect()
+            let former = view.tasks_of_service(&task.service_id).filter(|it| !it.is_wanted() && it.hands_room_on());
+            former.map(|it| it.place()).collect()
         });
         let claim = match view.services().get(&task.service_id).and_then(|service| service.volume_node(task.slot)) {
             Some(_) => Claim::HasVolumes,
@@ -117,18 +125,64 @@ fn pending(view: &View) -> BTreeMap<(Claim, &ServiceId, u64), Vec<&Task>> {
     groups
 }
 
+/// The tasks whose successors are made, and are about to get their addresses.
+fn awaiting_successors(view: &View) -> Vec<&Task> {
+    let mut coming: BTreeMap<&ServiceId, BTreeSet<Place>> = BTreeMap::new();
+    for task in view.unassigned().filter(|it| it.state() == TaskState::New && it.is_wanted()) {
+        if task.status.err.is_empty() {
+            coming.entry(&task.service_id).or_default().insert(task.place());
+        }
+    }
+    let mut last: BTreeMap<(&ServiceId, Place), &Task> = BTreeMap::new();
+    for (service, places) in coming {
+        for task in view.tasks_of_service(service).filter(|it| it.hands_room_on() && places.contains(&it.place())) {
+            let place = (service, task.place());
+            if last.get(&place).is_none_or(|other| other.age() < task.age()) {
+                last.insert(place, task);
+            }
+        }
+    }
+    last.into_values().filter(|task| !task.is_wanted()).collect()
+}
+
 /// One call: what is known, what was decided.
 struct Round<'a> {
     demands: Demands<'a>,
     nodes: &'a mut BTreeMap<NodeId, NodeInfo>,
     hearsay: Option<&'a Hearsay>,
     now_ns: i64,
-    /// Nodes that got a task.
+    /// Nodes that got a task, or keep room for one.
     taken: BTreeSet<NodeId>,
     decision: Decision,
 }
 
-impl Round<'_> {
+impl<'a> Round<'a> {
+    /// Nobody who is placed from now on gets the room of these tasks.
+    fn keep_rooms(&mut self, tasks: Vec<&Task>) {
+        for task in tasks {
+            let Some(info) = self.nodes.get_mut(&task.node_id) else { continue };
+            info.keep_room(task);
+            self.taken.insert(task.node_id.clone());
+        }
+    }
+
+    /// Where tasks are spread, takes out those that wait for the end of one that fills its node: they might leave its branch for good.
+    /// Returns those that are waited for.
+    fn put_off(&self, tasks: &mut Vec<&Task>, filter: &Filter) -> Vec<&'a Task> {
+        let waits = |task: &Task| task.desired_state == TaskState::Ready && !task.spec.placement.spread.is_empty();
+        let slots: BTreeSet<u64> = tasks.iter().filter(|it| waits(it)).map(|it| it.slot).collect();
+        if slots.is_empty() {
+            return Vec::new();
+        }
+        let is_full = |info: &NodeInfo| matches!(filter.refuse(info), Some(Refusal::Resources | Refusal::HostPort));
+        let all = self.demands.view.tasks_of_service(&filter.service).map(|it| &**it);
+        let stopping = all.filter(|it| !it.is_wanted() && it.is_on_its_node() && slots.contains(&it.slot));
+        let filling: Vec<&Task> = stopping.filter(|it| self.nodes.get(&it.node_id).is_some_and(is_full)).collect();
+        let filled: BTreeSet<u64> = filling.iter().map(|it| it.slot).collect();
+        tasks.retain(|task| !waits(task) || !filled.contains(&task.slot));
+        filling
+    }
+
     /// A task of a global service, one that moves, or one with volumes has its node already; it only has to fit.
     fn confirm(&mut self, task: &Task, node: Option<&str>, filter: &Filter) {
         let Some(info) = node.and_then(|node| self.nodes.get_mut(node)) else {

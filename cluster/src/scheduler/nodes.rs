@@ -25,7 +25,7 @@ pub(crate) struct NodeInfo {
     pub tasks: usize,
     /// The same by service.
     pub by_service: BTreeMap<ServiceId, usize>,
-    /// By service, those that are to move away: they stay if that fails.
+    /// By service, those that are to move away, and stay if that fails; and those whose room is kept.
     pub leaving: BTreeMap<ServiceId, usize>,
     /// Host-mode ports in use: (protocol, port).
     pub host_ports: BTreeSet<(PortProtocol, u32)>,
@@ -64,6 +64,15 @@ impl NodeInfo {
         self.tasks = self.tasks.saturating_sub(1);
         if let Some(count) = self.by_service.get_mut(&task.service_id) {
             *count = count.saturating_sub(1);
+        }
+        *self.leaving.entry(task.service_id.clone()).or_default() += 1;
+    }
+
+    /// Keeps the room of a task that has ended or is being stopped, for the next in its place.
+    pub(super) fn keep_room(&mut self, task: &Task) {
+        if task.state() > TaskState::Running {
+            self.available.take(task);
+            self.host_ports.extend(task.host_ports());
         }
         *self.leaving.entry(task.service_id.clone()).or_default() += 1;
     }
@@ -148,6 +157,10 @@ fn look(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
         // A global task names its node before it is placed.
         if task.state() >= TaskState::Assigned {
             info.add(task);
+        }
+        // The orchestrator has yet to say whether another follows it.
+        if task.state() > TaskState::Running && task.is_wanted() && task.hands_room_on() {
+            info.keep_room(task);
         }
         let failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
         if failed && task.applied_at_ns() > now_ns - FAILURE_WINDOW_NS {

@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
+use crate::brain::Brain;
 use crate::model::{
     Affinity, Cluster, Device, Hook, Mode, NodeAvailability, Placement, PlacementStrategy, Platform, PublishMode,
     ResourceUnits, RestartCondition, RestartPolicy, ServiceSpec, Task, TaskState,
 };
+use crate::orchestrator::Orchestrator;
+use crate::scheduler::Scheduler;
 use crate::store::{LEVEL, create, update};
 
 fn placed(mut spec: ServiceSpec, placement: Placement) -> ServiceSpec {
@@ -570,4 +573,45 @@ fn an_update_leaves_no_follower_alone() {
     world.update_service("db", image("y")).unwrap();
     world.ticks(20);
     assert_eq!(on(&world, "db"), on(&world, "s"));
+}
+
+#[test]
+fn who_waits_takes_no_room_from_a_task_that_has_crashed() {
+    let apart = Placement { constraints: vec!["service!=db".into()], ..Placement::default() };
+    for greedy in [reserving(replicated(1, "x"), 5 << 30), placed(replicated(1, "x"), apart)] {
+        let mut world = World::new(1, 0);
+        for (name, spec) in [("db", reserving(replicated(1, "x"), 5 << 30)), ("greedy", greedy)] {
+            world.add_service(name, spec).unwrap();
+            world.ticks(6);
+        }
+        let failed = world.up("db")[0].advanced(TaskState::Failed, "failed", world.now_ns()).unwrap();
+        world.commit(vec![update(failed)]);
+        // The scheduler may well be quicker than the orchestrator, and than the allocator.
+        let brains: [&mut dyn Brain; 3] =
+            [&mut Scheduler::default(), &mut Orchestrator::default(), &mut Scheduler::default()];
+        for brain in brains {
+            let decision = brain.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
+            decision.changes.into_iter().for_each(|unit| world.commit(unit));
+        }
+        world.ticks(20);
+        assert_eq!([world.up("db").len(), world.up("greedy").len()], [1, 0]);
+        world.update_service("db", scale(0)).unwrap();
+        world.ticks(10);
+        assert_eq!(world.up("greedy").len(), 1);
+    }
+}
+
+#[test]
+fn an_update_leaves_tasks_in_every_branch() {
+    let mut world = World::new(3, 0);
+    for (node, zone) in [("node0", "east"), ("node1", "east"), ("node2", "west")] {
+        world.change_node(node, |node| drop(node.spec.annotations.labels.insert("zone".into(), zone.into())));
+    }
+    let spread = Placement { spread: vec!["node.labels.zone".to_owned()], ..Placement::default() };
+    world.add_service("s", placed(reserving(replicated(2, "x"), 5 << 30), spread)).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("y")).unwrap();
+    world.ticks(40);
+    assert_eq!(world.images("s"), BTreeMap::from([("y".into(), 2)]));
+    assert_eq!(on(&world, "s").get("node2"), Some(&1));
 }
