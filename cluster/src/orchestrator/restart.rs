@@ -102,27 +102,12 @@ pub(super) fn step(
     let Some((newest, older)) = active.split_last() else { return revived(context, service, slot, ids) };
     let lost = |task: &Task| task.state() > TaskState::Running || drain::must_stop(context, task);
     let stop = |tasks: &[&Task]| tasks.iter().map(|t| shut_down(t, context.now_ns)).collect::<Vec<_>>();
-    // What was up returns without the services before it, also as the task that was to follow it.
-    let was_up = |tasks: &[&Task]| tasks.iter().any(|t| t.desired_state == TaskState::Running);
     if lost(newest) {
         // Start-first: what still runs is better than what failed.
         if older.iter().any(|t| !lost(t)) {
             return relocate::given_up(context, newest, older);
         }
-        // One that failed while it still waited (its image is not there, say) uses up its own delay first.
-        if newest.state() > TaskState::Running && context.now_ns < newest.not_before_ns {
-            decision.wake(newest.not_before_ns);
-            return Vec::new();
-        }
-        let mut unit = stop(&active);
-        if wants_restart(newest) {
-            let mut next = replacement(context, service, slot, newest, ids);
-            if was_up(older) {
-                next.waits_for.clear();
-            }
-            unit.push(create(next));
-        }
-        return unit;
+        return restarted(context, service, slot, newest, older, ids, decision);
     }
     if !older.is_empty() && newest.state() == TaskState::Running {
         return stop(older);
@@ -160,6 +145,37 @@ pub(super) fn step(
     }
     let is_left_behind = is_passed_over(context, service, slot) && context.view.is_dirty(service, newest);
     drain::says(newest, if is_left_behind { PASSED_OVER } else { "" })
+}
+
+/// Ends the tasks of a slot that are all lost, and makes the next if the restart policy wants one.
+fn restarted(
+    context: &Context<'_>,
+    service: &Service,
+    slot: &Slot<'_>,
+    newest: &Task,
+    older: &[&Task],
+    ids: IdSource<'_>,
+    decision: &mut Decision,
+) -> Vec<StoreAction> {
+    // One that failed while it still waited (its image is not there, say) uses up its own delay first.
+    if newest.state() > TaskState::Running && context.now_ns < newest.not_before_ns {
+        decision.wake(newest.not_before_ns);
+        return Vec::new();
+    }
+    let mut unit: Vec<_> = slot.active().map(|t| shut_down(t, context.now_ns)).collect();
+    if wants_restart(newest) {
+        let mut next = replacement(context, service, slot, newest, ids);
+        if was_up(older) {
+            next.waits_for.clear();
+        }
+        unit.push(create(next));
+    }
+    unit
+}
+
+/// What was up returns without the services before it, also as the task that was to follow it.
+fn was_up(tasks: &[&Task]) -> bool {
+    tasks.iter().any(|t| t.desired_state == TaskState::Running)
 }
 
 /// Whether a task has ended or has to leave, and its `successor` is what a paused update could not start: it needs one like itself.
