@@ -262,7 +262,7 @@ impl Service {
     }
 
     /// The node where the volumes of a slot are, if its tasks are to stay with them.
-    pub fn volume_node(&self, slot: u64) -> Option<&str> {
+    pub(crate) fn volume_node(&self, slot: u64) -> Option<&str> {
         self.volume_nodes.get(&slot).map(String::as_str).filter(|_| self.keeps_to_volumes())
     }
 

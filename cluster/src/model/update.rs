@@ -2,7 +2,7 @@
 
 use skep_common::duration::SECOND_NS;
 
-use super::{Service, UpdateFailureAction, UpdateOrder, UpdateState};
+use super::{Node, NodeAvailability, Place, Service, UpdateFailureAction, UpdateOrder, UpdateState};
 
 /// How long a new task is watched for failure, where the configuration says nothing.
 pub const MONITOR_DEFAULT_NS: i64 = 5 * SECOND_NS;
@@ -86,6 +86,19 @@ impl Service {
         let promoted = self.update_status.as_ref().is_some_and(|status| status.promoted);
         let canary = self.spec.update.map_or(0, |config| config.canary);
         (is_on && !promoted && canary > 0).then(|| usize::try_from(canary).unwrap_or(usize::MAX))
+    }
+
+    /// The id of the node on which the tasks of a place have to be, if there is but one.
+    pub(crate) fn only_node<'a>(&'a self, place: &'a Place) -> Option<&'a str> {
+        match place {
+            Place::Node(id) => Some(id.as_str()),
+            Place::Slot(number) => self.volume_node(*number),
+        }
+    }
+
+    /// Whether an update leaves what runs in a place as it is: the next task could be on `node` only, which is to take none.
+    pub fn passes_over(&self, place: &Place, node: &Node) -> bool {
+        node.spec.availability != NodeAvailability::Active && self.only_node(place) == Some(node.id.as_str())
     }
 
     /// Whether tasks that an update has not reached yet come back as they were.

@@ -40,6 +40,12 @@ impl<'a> Slot<'a> {
         iterations.into_values().map(|tasks| Self { place: self.place.clone(), tasks }).collect()
     }
 
+    /// Whether no node takes its task, and none is known to have run before that.
+    pub(crate) fn never_had_room(&self) -> bool {
+        let is_refused = |task: &Task| task.state() == TaskState::Pending && !task.status.err.is_empty();
+        self.head().is_some_and(is_refused) && !self.tasks.iter().any(|t| t.has_started())
+    }
+
     /// Whether some task of it runs and is meant to.
     pub(crate) fn is_running(&self) -> bool {
         self.active().any(|t| t.state() == TaskState::Running)

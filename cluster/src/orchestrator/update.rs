@@ -12,8 +12,8 @@ use super::Context;
 use super::slots::Slot;
 use crate::brain::Decision;
 use crate::model::{
-    MONITOR_DEFAULT_NS, NodeAvailability, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
-    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, replaces,
+    MONITOR_DEFAULT_NS, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState, UPDATE_IN_PROGRESS,
+    UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, replaces,
 };
 use crate::store::View;
 
@@ -60,13 +60,9 @@ pub(crate) fn plan(
 
 /// Whether the next task of a slot could be on one node only, which takes none: it has its turn when that does again.
 pub(super) fn is_passed_over(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
-    let node = match &slot.place {
-        Place::Node(id) => Some(id.as_str()),
-        Place::Slot(number) => service.volume_node(*number),
-    };
-    let Some(node) = node.and_then(|id| context.view.nodes().get(id)) else { return false };
+    let Some(node) = service.only_node(&slot.place).and_then(|id| context.view.nodes().get(id)) else { return false };
     if matches!(slot.place, Place::Node(_)) || slot.is_running() {
-        return node.spec.availability != NodeAvailability::Active;
+        return service.passes_over(&slot.place, node);
     }
     // Where nothing runs, it is a new task that waits for the node.
     let waits = |task: &Task| task.state() == TaskState::Pending && !context.view.is_dirty(service, task);
@@ -289,7 +285,13 @@ fn advance(
         }
         places = places.min(canary - made);
     }
-    waiting.sort_by_key(|p| (p.failure.is_some(), p.slot.is_running(), p.slot.place.clone()));
+    // A slot that will find no room this time either would hold up all after it.
+    let fit_again = waiting.iter().filter_map(|p| p.slot.head()).all(|task| {
+        needs_the_same_room(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
+    });
+    waiting.sort_by_cached_key(|p| {
+        (p.failure.is_some(), fit_again && p.slot.never_had_room(), p.slot.is_running(), p.slot.place.clone())
+    });
     let mut chosen = BTreeSet::new();
     for each in waiting.into_iter().take(places) {
         if each.retry_at() > context.now_ns {
@@ -299,6 +301,15 @@ fn advance(
         }
     }
     (chosen, None)
+}
+
+/// Whether the service's new tasks ask of a node what this one does.
+fn needs_the_same_room(service: &Service, task: &Task) -> bool {
+    let wanted = &service.spec.task;
+    task.spec.placement == wanted.placement
+        && task.spec.resources.reservations == wanted.resources.reservations
+        && task.spec.container.devices == wanted.container.devices
+        && task.host_ports().eq(service.spec.endpoint.host_ports())
 }
 
 /// The service with its update waiting, once the canary has stood the test.

@@ -602,3 +602,38 @@ fn what_a_paused_update_could_not_start_relieves_nobody() {
         }
     }
 }
+
+/// Two tasks run, and there is no room for the third.
+fn crowded() -> World {
+    let mut world = World::new(2, 0);
+    let mut spec = with_update(replicated(3, "v1"), one_by_one());
+    spec.task.resources.reservations.memory_bytes = 5 << 30;
+    world.add_service("s", spec).unwrap();
+    world.ticks(6);
+    world
+}
+
+#[test]
+fn a_slot_that_never_had_room_keeps_no_other_from_its_update() {
+    let mut world = crowded();
+    for name in ["v2", "v3"] {
+        world.update_service("s", image(name)).unwrap();
+        assert_eq!(watch(&mut world, 40), 1);
+        assert_eq!(world.images("s"), BTreeMap::from([(name.into(), 2)]));
+    }
+    world.add_node("node2");
+    world.ticks(20);
+    assert_eq!((world.up("s").len(), update_state(&world)), (3, UpdateState::Completed));
+}
+
+#[test]
+fn an_update_that_asks_for_other_room_is_tried_where_nothing_runs() {
+    let mut world = crowded();
+    for name in ["v2", "v3"] {
+        let larger = |spec: &mut ServiceSpec| {
+            (spec.task.container.image, spec.task.resources.reservations.memory_bytes) = (name.into(), 9 << 30);
+        };
+        world.update_service("s", larger).unwrap();
+        assert_eq!(watch(&mut world, 20), 2);
+    }
+}

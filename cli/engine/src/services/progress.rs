@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{RestartCondition, WatchServiceRequest, WatchServiceResponse};
 use skep_cluster::model::{
-    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, NodeAvailability, NodeId, Place, Service, Task, TaskId, TaskState,
-    UpdateState, is_dirty,
+    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, NodeId, Place, Service, Task, TaskId, TaskState, UpdateState,
+    is_dirty,
 };
 use tokio::time::{Instant, Interval, interval};
 
@@ -392,7 +392,7 @@ impl Convergence {
         let on_nodes = replicas.is_none();
         if on_nodes && newest.is_empty() {
             events.push_back(Event::NoTasks);
-            return false;
+            return are_all_old(service, seen) && !service.phase().is_active();
         }
         let tasks = newest.iter().map(|(place, task)| progress(place, task, &seen.nodes)).collect();
         events.push_back(Event::Tasks(Tasks { expected, on_nodes, steps: STEPS, tasks }));
@@ -424,7 +424,13 @@ fn obstacle(seen: &Seen) -> Option<String> {
 /// Whether an update has had to pass over every task.
 fn are_all_old(service: &Service, seen: &Seen) -> bool {
     let newest = newest_by_place(service, seen);
-    !newest.is_empty() && newest.values().all(|task| is_dirty(service, task, seen.nodes.get(&task.node_id)))
+    if !newest.is_empty() {
+        return newest.values().all(|task| is_dirty(service, task, seen.nodes.get(&task.node_id)));
+    }
+    // Those of a global service do not count for their places.
+    let wanted = || seen.tasks.values().filter(|task| task.slot == 0 && task.is_wanted());
+    let stays = |task: &Task| seen.nodes.get(&task.node_id).is_some_and(|it| service.passes_over(&task.place(), it));
+    wanted().next().is_some() && wanted().all(stays)
 }
 
 /// Whether it has ended by itself or with its node, and its restart policy has no other follow it.
@@ -439,9 +445,7 @@ fn has_ended_for_good(service: &Service, task: &Task) -> bool {
 /// Whether all is well with a service of which nothing more is to be expected.
 fn check_end(service: &Service, seen: &Seen) -> Result<()> {
     if are_all_old(service, seen) {
-        return Err(Error::conflict(
-            "no task is updated until the node of its volumes takes tasks again: see `skep node ls`",
-        ));
+        return Err(Error::conflict("no task is updated until its node takes tasks again: see `skep node ls`"));
     }
     for task in newest_by_place(service, seen).into_values() {
         let (id, reason) =
@@ -539,10 +543,7 @@ fn newest_by_place<'a>(service: &Service, seen: &'a Seen) -> BTreeMap<Place, &'a
         let is_there = |node: &Node| node.may_keep_tasks() && !is_final(node) || is_leaving && !node.is_down();
         let keeps_slot = || task.slot > 0 && has_ended_for_good(service, task);
         let gone = !task.node_id.is_empty() && !node.is_some_and(is_there) && !keeps_slot();
-        // An update passes it over, as the node of its volumes would not take the next.
-        let stays_old = is_leaving
-            && service.volume_node(task.slot).is_some()
-            && node.is_some_and(|node| node.spec.availability != NodeAvailability::Active);
+        let stays_old = is_leaving && node.is_some_and(|node| service.passes_over(&task.place(), node));
         if gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) && !stays_old {
             continue;
         }

@@ -238,3 +238,23 @@ async fn a_manager_that_goes_away_is_an_error() {
     assert_eq!(follower.next().await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     assert!(follower.next().await.is_none());
 }
+
+#[test]
+fn nobody_waits_for_a_global_service_whose_nodes_are_all_paused() {
+    use skep_cluster::api::{GlobalService, Node, NodeAvailability, NodeSpec};
+    let end = |second: NodeAvailability| {
+        let mut global = service(0);
+        global.spec.get_or_insert_default().mode = Some(service_spec::Mode::Global(GlobalService::default()));
+        let mut told = message(global, Vec::new());
+        for (id, availability) in [("a", NodeAvailability::Pause), ("b", second)] {
+            let spec = Some(NodeSpec { availability: availability.into(), ..NodeSpec::default() });
+            told.nodes.push(Node { id: id.to_owned(), spec, ..Node::default() });
+            told.tasks.push(Task { id: id.to_owned(), node_id: id.to_owned(), ..task(0, TaskState::Running, 3) });
+        }
+        let (seen, mut convergence, start) = (seen(told), Convergence::default(), Instant::now());
+        assert!(!convergence.step(&seen, start, &mut VecDeque::new()).unwrap());
+        convergence.step(&seen, start + Duration::from_secs(5), &mut VecDeque::new()).map_err(|it| it.to_string())
+    };
+    assert_eq!(end(NodeAvailability::Active), Ok(false));
+    assert!(end(NodeAvailability::Pause).unwrap_err().contains("takes tasks again"));
+}
