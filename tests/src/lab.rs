@@ -20,7 +20,7 @@ use nix::unistd::Pid;
 use rustix::process::{PidfdFlags, pidfd_open};
 
 use crate::http::{self, Answer};
-use crate::images::{Image, tutorial};
+use crate::images::Image;
 use crate::leaks;
 use crate::namespace::Namespace;
 use crate::program::{self, Finished, Running};
@@ -94,9 +94,7 @@ impl Lab {
         let prepared = std::env::var_os(PREPARED).map(PathBuf::from);
         let lab = Self::make(count, prepared.as_deref())?;
         if prepared.is_none() {
-            for image in tutorial::all()? {
-                lab.registry.push(&image)?;
-            }
+            lab.registry.stock()?;
         }
         Ok(lab)
     }

@@ -4,12 +4,13 @@ use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
 use crate::http;
-use crate::images::Image;
+use crate::images::{Image, tutorial};
 use crate::namespace::Namespace;
 use crate::program::run;
 use crate::wait::try_until;
@@ -98,6 +99,22 @@ impl Registry {
     pub fn push(&self, image: &Image) -> Result<()> {
         let (address, image) = (self.address, image.clone());
         self.namespace.inside(move || push(address, &image))
+    }
+
+    /// Gives an empty one the images of the tutorial. Packing and pushing them takes longer than most tests do, so that all but the
+    /// first of a process get a copy of that one's files.
+    pub(crate) fn stock(&self) -> Result<()> {
+        static FILES: Mutex<Option<Vec<u8>>> = Mutex::new(None);
+        let data = self.directory.join("data");
+        let mut files = FILES.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(files) = files.as_deref() {
+            return Ok(tar::Archive::new(files).unpack(data)?);
+        }
+        tutorial::all()?.iter().try_for_each(|image| self.push(image))?;
+        let mut archive = tar::Builder::new(Vec::new());
+        archive.append_dir_all(".", data)?;
+        *files = Some(archive.into_inner()?);
+        Ok(())
     }
 
     /// Stops it: clients now find nobody at its address.
