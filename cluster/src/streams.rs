@@ -28,7 +28,8 @@ impl Streams {
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         while running.try_join_next().is_some() {}
-        running.spawn(task);
+        // Boxed, or all that runs a task would be compiled for each kind.
+        running.spawn(futures::FutureExt::boxed(task));
     }
 
     /// Returns when all tasks have ended. Those that do not do so by themselves are aborted.

@@ -1,6 +1,6 @@
 //! What blocks, out of the way of an async runtime.
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::ErrorKind;
 use crate::error::{Error, Result};
@@ -9,6 +9,17 @@ use crate::error::{Error, Result};
 const LOOKS_MAX: usize = 8;
 
 static LOOKS: Semaphore = Semaphore::const_new(LOOKS_MAX);
+
+/// As [`tokio::task::spawn_blocking`], which is compiled anew, with dozens of functions, for every kind of work and of result. Nothing
+/// is received where the work does not come to its end.
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
+    fn begin(work: Box<dyn FnOnce() + Send>) {
+        drop(tokio::task::spawn_blocking(work));
+    }
+    let (done, result) = oneshot::channel();
+    begin(Box::new(move || drop(done.send(work()))));
+    result
+}
 
 /// Does on another thread what blocks for a moment, unless this one has nothing else to do. What has begun goes on to its end,
 /// whoever is interested.
@@ -19,7 +30,7 @@ pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T> + 
     if skep_common::alone::is_alone() {
         return work();
     }
-    match tokio::task::spawn_blocking(work).await {
+    match spawn_blocking(work).await {
         Ok(done) => done,
         Err(_) => Err(Error::new(ErrorKind::Internal, "the operation did not come to its end")),
     }

@@ -47,6 +47,7 @@ pub mod time;
 pub mod usage;
 pub mod volumes;
 
+pub use blocking::spawn_blocking;
 pub use engine::Engine;
 pub use error::{Error, Result};
 pub use skep_cluster::traces::TRACED;

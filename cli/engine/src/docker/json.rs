@@ -32,7 +32,11 @@ impl<'de> Deserializer<'de> for Lenient {
             Value::Object(fields) => {
                 visitor.visit_map(MapDeserializer::new(fields.into_iter().map(|(name, value)| (name, Self(value)))))
             }
-            value => value.deserialize_any(visitor),
+            // Not left to the value, for whose arrays and objects every visitor would be compiled once more.
+            Value::Null => visitor.visit_unit(),
+            Value::Bool(value) => visitor.visit_bool(value),
+            Value::Number(number) => number.deserialize_any(visitor),
+            Value::String(text) => visitor.visit_string(text),
         }
     }
 

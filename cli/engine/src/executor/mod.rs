@@ -332,9 +332,9 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
 ) -> Result<T, ExecutorError> {
     let span = tracing::Span::current();
-    match tokio::task::spawn_blocking(move || span.in_scope(work)).await {
+    match crate::spawn_blocking(move || span.in_scope(work)).await {
         Ok(result) => result,
-        Err(failure) => Err(ExecutorError::Temporary(format!("the work on this machine was interrupted: {failure}"))),
+        Err(_) => Err(ExecutorError::Temporary("the work on this machine was interrupted".to_owned())),
     }
 }
 

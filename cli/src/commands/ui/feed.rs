@@ -338,5 +338,5 @@ async fn name(swarm: &Swarm, service: &Object, names: &mut BTreeMap<String, Stri
 
 /// Does on another thread what blocks for a while.
 pub(super) async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.context("it did not come to its end")?
+    skep_engine::spawn_blocking(work).await.context("it did not come to its end")?
 }
