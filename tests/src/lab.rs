@@ -147,11 +147,7 @@ impl Lab {
         let switch_directory = claim.directory.join("switch");
         fs::create_dir_all(&switch_directory)?;
         let switch = Namespace::create(&switch_directory, "switch")?;
-        switch.tool(&["ip", "link", "set", "lo", "up"])?;
-        switch.tool(&["ip", "link", "add", "br0", "type", "bridge"])?;
-        let own = format!("{gateway}/24");
-        switch.tool(&["ip", "address", "add", &own, "dev", "br0"])?;
-        switch.tool(&["ip", "link", "set", "br0", "up"])?;
+        switch.ip(&["link set lo up", "link add br0 up type bridge", &format!("address add {gateway}/24 dev br0")])?;
         let storage = claim.directory.join("registry");
         if let Some(prepared) = prepared {
             fs::create_dir_all(&storage)?;
@@ -212,18 +208,14 @@ impl Lab {
     }
 
     fn connect(&self, namespace: &Namespace, name: &str, address: Ipv4Addr) -> Result<()> {
-        let net = namespace.net.display().to_string();
-        self.switch.tool(&["ip", "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", &net])?;
-        self.switch.tool(&["ip", "link", "set", name, "master", "br0", "up"])?;
-        namespace.tool(&["ip", "link", "set", "lo", "up"])?;
+        let cable = format!("link add {name} type veth peer name eth0 netns {}", namespace.net.display());
+        self.switch.ip(&[&cable, &format!("link set {name} master br0 up")])?;
         self.place(namespace, address)
     }
 
     fn place(&self, namespace: &Namespace, address: Ipv4Addr) -> Result<()> {
-        namespace.tool(&["ip", "address", "add", &format!("{address}/24"), "dev", "eth0"])?;
-        namespace.tool(&["ip", "link", "set", "eth0", "up"])?;
-        namespace.tool(&["ip", "route", "add", "default", "via", &self.gateway().to_string()])?;
-        Ok(())
+        let route = format!("route add default via {}", self.gateway());
+        namespace.ip(&["link set lo up", &format!("address add {address}/24 dev eth0"), "link set eth0 up", &route])
     }
 
     /// The address of the switch, where the registry and anything a test serves is found.

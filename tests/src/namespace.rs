@@ -55,6 +55,13 @@ impl Namespace {
         crate::program::run(self.command().args(words))?.success()
     }
 
+    /// Has one `ip` inside do all of these commands: a start of it takes longer than they do.
+    pub(crate) fn ip(&self, commands: &[&str]) -> Result<()> {
+        let script = self.net.with_extension("ip");
+        fs::write(&script, commands.join("\n"))?;
+        self.tool(&["ip", "-batch", &script.to_string_lossy()]).map(drop)
+    }
+
     /// Runs `work` on a thread of its own inside the network namespace; sockets it makes belong there for good.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
@@ -12,6 +12,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+use nix::poll::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::wait::{slow, try_until};
 
@@ -177,7 +179,7 @@ impl Running {
     pub fn finish(mut self, limit: Duration) -> Result<Finished> {
         let limit = slow(limit);
         let deadline = Instant::now() + limit;
-        let mut pause = Duration::from_micros(500);
+        let process = pidfd_open(Pid::from_child(&self.child), PidfdFlags::empty());
         let status = loop {
             if let Some(status) = self.child.try_wait()? {
                 break status;
@@ -188,8 +190,11 @@ impl Running {
                 let finished = self.collect(137);
                 bail!("no end after {limit:?}:\n{finished}");
             }
-            thread::sleep(pause);
-            pause = (pause * 2).min(Duration::from_millis(10));
+            match &process {
+                Ok(process) => _ = poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], 200_u8),
+                // Before Linux 5.3.
+                Err(_) => thread::sleep(Duration::from_millis(10)),
+            }
         };
         let code = exit_code(status);
         Ok(self.collect(code))

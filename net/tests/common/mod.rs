@@ -266,10 +266,7 @@ pub(crate) fn inside(path: &Path, program: &str, arguments: &[&str]) -> String {
 
 /// Moves a link of this namespace into another. `ip` takes a process for it.
 pub(crate) fn move_link(link: &str, path: &Path) {
-    let mut sleeper = in_namespace(path, || Command::new("sleep").arg("60").spawn().unwrap()).unwrap();
-    run("ip", &["link", "set", link, "netns", &sleeper.id().to_string()]);
-    sleeper.kill().unwrap();
-    sleeper.wait().unwrap();
+    run("ip", &["link", "set", link, "netns", path.to_str().unwrap()]);
 }
 
 /// Sends a datagram from one of the addresses of a namespace.

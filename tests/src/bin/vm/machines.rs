@@ -30,6 +30,10 @@ const ABOUT_CONTAINERS: [&str; 10] = [
 /// The same of a swarm's networks.
 const ABOUT_NETWORKS: [&str; 4] = ["network::", "ipv6", "swarm::the_tutorial", "swarm::services_follow_their_nodes"];
 
+/// Those among them that are about names and books alone.
+const ABOUT_NO_KERNEL: [&str; 3] =
+    ["a_name_comes_before_the_beginning", "what_the_swarm_has_forgotten", "the_gateway_bridge_by_its_old_name"];
+
 /// The tests of balancing, draining, affinity, clients' addresses and faults, of the front door and of overlays. They run with IPVS,
 /// and again where every other node has nftables.
 const ABOUT_BALANCING: [&str; 11] = [
@@ -86,7 +90,8 @@ pub(crate) fn chosen(words: &[String]) -> Vec<Machine> {
 
 /// Those that take longest come first.
 fn all() -> Vec<Machine> {
-    let skipped = ABOUT_BALANCING.into_iter().flat_map(|test| ["--skip", test]);
+    let skipped =
+        ABOUT_BALANCING.into_iter().chain(ABOUT_ONE_BALANCER).chain(ABOUT_NO_KERNEL).flat_map(|test| ["--skip", test]);
     let networks: Vec<&str> = ABOUT_NETWORKS.into_iter().chain(skipped).collect();
     let balancing = run(&[DOOR, OVERLAY], &ABOUT_BALANCING);
     let labels = format!(
