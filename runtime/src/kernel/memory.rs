@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::fs::{File, Permissions};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
@@ -126,14 +126,15 @@ impl MemoryFiles {
     /// One cannot be written; those before it are.
     pub(crate) fn replace(&self, contents: &Contents, mut changed: impl FnMut(usize)) -> io::Result<()> {
         for (index, content) in contents.0.iter().enumerate() {
-            let flags = OFlag::O_RDWR | OFlag::O_CLOEXEC;
-            let mut file = File::from(openat(&self.0, index.to_string().as_str(), flags, Mode::empty())?);
+            let name = index.to_string();
+            let opened = |access: OFlag| openat(&self.0, name.as_str(), access | OFlag::O_CLOEXEC, Mode::empty());
             let mut present = Vec::new();
-            file.read_to_end(&mut present)?;
+            // A program that runs can only be read.
+            File::from(opened(OFlag::O_RDONLY)?).read_to_end(&mut present)?;
             if present == *content {
                 continue;
             }
-            file.rewind()?;
+            let mut file = File::from(opened(OFlag::O_WRONLY)?);
             file.write_all(content)?;
             file.set_len(content.len() as u64)?;
             changed(index);

@@ -511,7 +511,8 @@ impl Stage {
 pub(super) fn mount_memory_files(directory: &Path, files: &[MemoryFile], config: &KernelConfig) -> Result<MemoryFiles> {
     let failed = |action: &'static str| move |source: io::Error| file_error(action, directory, source);
     std::fs::create_dir_all(directory).map_err(failed("create"))?;
-    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    // A file's mode says whether it is a program: stacks bring their entrypoints as configs.
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let options = labelled("mode=700", &config.rootfs.label);
     mount(Some("tmpfs"), directory, Some("tmpfs"), flags, Some(options.as_str()))
         .map_err(mount_error("tmpfs", &directory.display().to_string()))?;

@@ -5,8 +5,9 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use skep_common::procfs::start_ticks;
+use skep_runtime::config::MemoryFile;
 use skep_runtime::state::Status;
-use skep_runtime::{Change, LogStream, StopOptions};
+use skep_runtime::{Change, LogStream, StartOptions, StopOptions};
 
 use crate::fixture::{Case, Node, bind};
 
@@ -15,6 +16,7 @@ pub(crate) const ALL: &[Case] = &[
     ("files_at_rest_are_looked_at_once_the_shim_is_gone", files_at_rest_are_looked_at_once_the_shim_is_gone),
     ("a_container_that_may_only_read_cannot_change_its_names", a_container_that_may_only_read_cannot_change_its_names),
     ("a_source_that_is_gone_is_made_again", a_source_that_is_gone_is_made_again),
+    ("a_file_in_memory_is_a_program_by_its_mode", a_file_in_memory_is_a_program_by_its_mode),
 ];
 
 fn a_container_knows_that_it_is_one(node: &Node) {
@@ -77,4 +79,15 @@ fn a_source_that_is_gone_is_made_again(node: &Node) {
     fs::remove_dir(&given).unwrap();
     let error = node.runtime.start(&id).unwrap_err().to_string();
     assert!(error.contains("bind source path does not exist") && !given.exists(), "{error}");
+}
+
+fn a_file_in_memory_is_a_program_by_its_mode(node: &Node) {
+    let file = |target: &str, mode| MemoryFile { target: target.to_owned(), uid: 0, gid: 0, mode };
+    let mut config = node.config(&["/entry"]);
+    config.memory_files = vec![file("/entry", 0o555), file("/text", 0o444)];
+    let contents = [b"#!/bin/sh\n/text || echo refused\n".to_vec(), b"#!/bin/sh\n".to_vec()];
+    let id = node.create(&config);
+    node.runtime.start_with(&id, StartOptions { contents: &contents, lease: None }).unwrap();
+    assert_eq!(node.runtime.wait(&id).unwrap(), 0, "{}", node.log(&id, LogStream::Stderr));
+    assert_eq!(node.log(&id, LogStream::Stdout), "refused\n");
 }
