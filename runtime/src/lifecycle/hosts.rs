@@ -43,7 +43,11 @@ pub(crate) fn hosts(base: Option<&str>, hosts: &Hosts<'_>) -> String {
 
 /// The names by which a container knows itself.
 pub(crate) fn own_names(hostname: &str, domain: Option<&str>) -> String {
-    domain.map_or_else(|| hostname.to_owned(), |domain| format!("{hostname}.{domain} {hostname}"))
+    let names = domain.map_or_else(|| hostname.to_owned(), |domain| format!("{hostname}.{domain} {hostname}"));
+    match hostname.split_once('.') {
+        Some((bare, _)) => format!("{names} {bare}"),
+        None => names,
+    }
 }
 
 /// The same /etc/hosts with `own` in place of the lines that name the container at the addresses it had.
@@ -204,5 +208,14 @@ mod tests {
         assert_eq!(embedded, "nameserver 127.0.0.11\noptions ndots:2\n");
         let own = Dns { servers: &[IpAddr::from([127, 0, 0, 1])], ..Dns::default() };
         assert_eq!(resolv_conf("", &own, Resolver::Filtered), "nameserver 127.0.0.1\n");
+    }
+
+    #[test]
+    fn a_host_name_is_known_without_its_domain_too() {
+        assert_eq!(own_names("mq", None), "mq");
+        for (hostname, domain) in [("mq", Some("example.org")), ("mq.example.org", None), ("mq.example", Some("org"))] {
+            assert_eq!(own_names(hostname, domain).split(' ').next_back(), Some("mq"), "{hostname}");
+        }
+        assert_eq!(own_names("mq.example.org", None), "mq.example.org mq");
     }
 }

@@ -137,7 +137,10 @@ impl Runtime {
             shared,
         };
         match &record.config.network {
-            NetworkMode::Host => return Ok(without(Namespace::Host, None)),
+            NetworkMode::Host => {
+                // No bridge need be there.
+                return Ok(Joined { host_gateway: Some(Ipv4Addr::LOCALHOST), ..without(Namespace::Host, None) });
+            }
             NetworkMode::Container(other) => {
                 let (namespace, shared) = self.shared_network(other)?;
                 return Ok(without(namespace, Some(shared)));

@@ -17,6 +17,7 @@ pub(crate) const ALL: &[Case] = &[
     ("shared_memory_goes_with_the_ipc_namespace", shared_memory_goes_with_the_ipc_namespace),
     ("containers_of_a_network_find_each_other", containers_of_a_network_find_each_other),
     ("who_is_on_no_network_asks_nobody_for_names", who_is_on_no_network_asks_nobody_for_names),
+    ("the_host_has_its_name_in_its_own_network_too", the_host_has_its_name_in_its_own_network_too),
 ];
 
 fn a_published_port_answers(node: &Node) {
@@ -158,4 +159,14 @@ fn who_is_on_no_network_asks_nobody_for_names(node: &Node) {
     assert!(asks_outside());
     node.runtime.remove(&id, &RemoveOptions { force: true, volumes: true }).unwrap();
     node.runtime.net().remove_network("heath").unwrap();
+}
+
+fn the_host_has_its_name_in_its_own_network_too(node: &Node) {
+    let mut config = node.config(&["cat", "/etc/hosts"]);
+    config.network = NetworkMode::Host;
+    config.extra_hosts = vec!["machine:host-gateway".to_owned()];
+    let id = node.run(&config);
+    assert_eq!(node.runtime.wait(&id).unwrap(), 0);
+    let hosts = node.log(&id, LogStream::Stdout);
+    assert!(hosts.ends_with("127.0.0.1\tmachine\n"), "{hosts}");
 }
