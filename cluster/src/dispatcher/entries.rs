@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use skep_common::names::short_id;
+
 use crate::model::{
     Assignment, Assignments, Attachment, EndpointMode, NetworkEndpoint, NetworkId, NetworkService, Node, Service, Task,
     TaskState, UpdateState,
@@ -37,6 +39,11 @@ pub(super) fn node_name<'a>(view: &'a View, node: &str) -> Option<&'a str> {
 
 /// A task's host name, as its node makes it of the template. `None` where that does more than name fields.
 fn hostname(view: &View, task: &Task) -> Option<String> {
+    if task.spec.container.hostname.is_empty() {
+        // It is called after its container. That is told together with that it serves, and so costs no message.
+        let container = task.status.container.as_ref().filter(|_| task.state() == TaskState::Running)?;
+        return Some(short_id(&container.container_id).to_owned());
+    }
     let mut parts = task.spec.container.hostname.split("{{");
     let mut name = parts.next()?.to_owned();
     for part in parts {
@@ -139,9 +146,7 @@ impl Entries<'_> {
         let answers = reach(self.view, &task.node_id).is_some_and(|(_, answers)| answers);
         let running = task.state() == TaskState::Running && answers;
         let wanted = task.is_wanted() && !task.status.draining;
-        // Who asks for a node means the machine.
-        let hostname =
-            hostname(self.view, task).filter(|name| Some(name.as_str()) != node_name(self.view, &task.node_id));
+        let hostname = hostname(self.view, task);
         for network in task.networks.iter().filter(|n| !n.address.is_empty()) {
             // Who asks for its service is not led past the virtual address.
             let mut taken = network.aliases.iter().chain([&task.service_annotations.name, &task.annotations.name]);

@@ -460,7 +460,7 @@ fn a_task_is_found_by_its_host_name() {
     assert_eq!(names("primary"), ["db.2.a", "primary"]);
     assert_eq!(names("{{.Service.Name}}-{{ .Task.Slot }}"), ["db.2.a", "db-2"]);
     assert_eq!(names("on-{{.Node.Hostname}}"), ["db.2.a", "on-host1"]);
-    for hostname in ["", "DB", "sql", "{{.Task.Name}}", "{{.Node.Hostname}}", "{{lower .Service.Name}}"] {
+    for hostname in ["", "DB", "sql", "{{.Task.Name}}", "{{lower .Service.Name}}"] {
         assert_eq!(names(hostname), ["db.2.a"], "{hostname}");
     }
 }
@@ -484,4 +484,26 @@ fn a_service_without_an_address_keeps_its_names_on_a_network_until_it_has_left()
         assert!(is_named(state), "{state:?}");
     }
     assert!(!is_named(Some(UpdateState::Completed)));
+}
+
+#[test]
+fn a_task_without_a_host_name_is_found_by_its_containers_id() {
+    use crate::model::ContainerStatus;
+
+    let names = |state: TaskState, hostname: &str| {
+        let mut view = view(&[("a", state, TaskState::Running)]);
+        let mut task = Task::clone(&view.tasks()["a"]);
+        task.annotations.name = "db.2.a".into();
+        task.spec.container.hostname = hostname.into();
+        let container_id = "0123456789abcdef".repeat(4);
+        task.status.container = Some(ContainerStatus { container_id, ..ContainerStatus::default() });
+        commit(&mut view, vec![update(task)]);
+        match all_of(&view, "n1").remove(&Key::Endpoint("net".into(), "10.0.1.10".into())) {
+            Some(Assignment::Endpoint(endpoint)) => endpoint.names.clone(),
+            _ => Vec::new(),
+        }
+    };
+    assert_eq!(names(TaskState::Running, ""), ["db.2.a", "0123456789ab"]);
+    assert_eq!(names(TaskState::Running, "primary"), ["db.2.a", "primary"]);
+    assert_eq!(names(TaskState::Starting, ""), ["db.2.a"], "no news before it serves");
 }
