@@ -224,7 +224,8 @@ fn local_view(state: &State, definition: NetworkDefinition) -> NetworkView {
     if let (names::GATEWAY_BRIDGE, Some(address), Some(subnet)) = (definition.name.as_str(), mesh, definition.subnet) {
         endpoints.extend(balancer_view("ingress-sbox", "gateway_ingress-sbox", address, subnet));
     }
-    NetworkView { id: definition.id.clone(), name: definition.name.clone(), definition: Some(definition), endpoints }
+    let (id, name) = (definition.id.clone(), definition.name.clone());
+    NetworkView { id, name, definition: Some(definition), ingress: false, endpoints }
 }
 
 fn overlay_view(state: &State, node: &NodeRecord, network: &OverlayIntent) -> NetworkView {
@@ -234,7 +235,8 @@ fn overlay_view(state: &State, node: &NodeRecord, network: &OverlayIntent) -> Ne
     let own = node.overlay(&network.id).and_then(|network| network.lb_address);
     let own = own.and_then(|address| Some((address, network.subnet_of(address)?)));
     endpoints.extend(own.and_then(|(address, (subnet, _))| balancer_view(&sandbox, &name, address, subnet)));
-    NetworkView { id: network.id.clone(), name: network.name.clone(), definition: None, endpoints }
+    let (id, name) = (network.id.clone(), network.name.clone());
+    NetworkView { id, name, definition: None, ingress: network.ingress, endpoints }
 }
 
 fn balancer_view(sandbox: &str, name: &str, address: std::net::Ipv4Addr, subnet: Ipv4Net) -> Option<EndpointView> {

@@ -198,6 +198,8 @@ pub struct NetworkView {
     pub name: String,
     /// Its definition, for a local network.
     pub definition: Option<NetworkDefinition>,
+    /// Whether it is the network of the routing mesh.
+    pub ingress: bool,
     /// Its legs on this machine.
     pub endpoints: Vec<EndpointView>,
 }

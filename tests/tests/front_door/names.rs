@@ -127,6 +127,7 @@ fn containers_and_tasks_are_found_on_overlays() {
         wait_lookup(one, container, "both", subnet);
         wait_lookup(one, container, "tasks.both", subnet);
         wait_lookup(one, container, &task, subnet);
+        wait_lookup(one, container, &two.skep(&["exec", &task, "cat", "/etc/hostname"]).ok(), subnet);
         wait_until(Duration::from_secs(30), "the service to answer", || {
             let said = one.skep(&["exec", container, "timeout", "3", "wget", "-q", "-O", "-", "http://both/host"]);
             (said.code == 0).then_some(()).ok_or(said.to_string())
@@ -134,6 +135,8 @@ fn containers_and_tasks_are_found_on_overlays() {
     }
     let hosts = two.skep(&["exec", &task, "cat", "/etc/hosts"]).ok();
     assert!(hosts.contains("10.31.0.") && hosts.contains("10.32.0.") && !hosts.contains("10.0.0."), "{hosts}");
+    // Portainer's agent asks its own node, a worker too, at which of its addresses the others find it.
+    assert_eq!(two.skep(&["network", "inspect", "-f", "{{.Ingress}}", "ingress", "front"]).ok(), "true\nfalse");
     // Plain containers, by all names that `inspect` shows, from the other node; on their own network only.
     let address = wait_lookup(two, &task, "ahead", "10.31.0.");
     let names =

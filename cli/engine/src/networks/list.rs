@@ -142,7 +142,8 @@ fn sort(entries: &mut [Entry]) {
 
 fn carried(overlay: OverlayIntent) -> SwarmNetwork {
     let annotations = Annotations { name: overlay.name, ..Annotations::default() };
-    let spec = NetworkSpec { annotations: Some(annotations), internal: overlay.internal, ..NetworkSpec::default() };
+    let (internal, ingress) = (overlay.internal, overlay.ingress);
+    let spec = NetworkSpec { annotations: Some(annotations), internal, ingress, ..NetworkSpec::default() };
     SwarmNetwork { id: overlay.id.to_string(), spec: Some(spec), ..SwarmNetwork::default() }
 }
 

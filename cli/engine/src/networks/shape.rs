@@ -95,6 +95,7 @@ pub(super) fn of_machine(view: &NetworkView) -> Network {
             created: rfc3339(None),
             scope: "swarm".to_owned(),
             driver: "overlay".to_owned(),
+            ingress: view.ingress,
             options: Some(BTreeMap::new()),
             labels: Some(BTreeMap::new()),
             ..base()

@@ -492,7 +492,8 @@ pub(super) fn task(task: &Task) -> docker_task::Task {
     let bound = status.port_status.clone().unwrap_or_default();
     let attachment = |network: &skep_cluster::api::NetworkAttachment| docker_task::NetworkAttachment {
         network: Map::from_iter([("ID".to_owned(), json!(network.network_id))]),
-        addresses: Some(vec![network.address.clone()]),
+        // Prometheus finds no task at all if one has an address that is none.
+        addresses: network.address.clone().unless_empty().map(|address| vec![address]),
     };
     docker_task::Task {
         id: task.id.clone(),

@@ -273,4 +273,15 @@ mod tests {
         let listed = nothing.listed(&task(TaskState::Shutdown));
         assert_eq!((listed.service.as_str(), listed.node.as_str()), ("web", "n1"));
     }
+
+    #[test]
+    fn no_address_is_told_where_the_swarm_gives_none() {
+        let told = |address: &str| {
+            let networks = vec![api::NetworkAttachment { address: address.to_owned(), ..Default::default() }];
+            let shown = shape::task(&api::Task { networks, ..task(TaskState::Running) });
+            shown.networks_attachments.unwrap().remove(0).addresses
+        };
+        assert_eq!(told("10.0.1.3/24").unwrap(), ["10.0.1.3/24"]);
+        assert_eq!(told(""), None);
+    }
 }
