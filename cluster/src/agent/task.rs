@@ -221,7 +221,19 @@ impl TaskManager {
             },
             Action::Wait => self.wait(true).await,
             Action::WaitNetwork => self.wait_network().await,
-            Action::Done => self.wait(false).await,
+            Action::Done => {
+                self.remove_unused(&observed).await;
+                self.wait(false).await
+            }
+        }
+    }
+
+    /// A container that nobody has tried to start has nothing to show, and a prune takes it for one that waits for its turn.
+    /// One that is not seen may still be in the making.
+    async fn remove_unused(&self, observed: &Observed) {
+        let is_used = self.task.has_started() || observed.started || observed.error.is_some();
+        if !is_used && let Err(error) = self.controller.remove().await {
+            tracing::warn!(%error, "the container stays as long as its task");
         }
     }
 

@@ -17,6 +17,8 @@ struct Slow {
     clients: watch::Sender<usize>,
     /// Why its hook fails; one that has no reason hangs.
     hook: watch::Sender<Option<&'static str>>,
+    exists: watch::Sender<bool>,
+    started: watch::Sender<bool>,
 }
 
 impl Slow {
@@ -24,7 +26,8 @@ impl Slow {
         let (running, may_end) = (watch::Sender::new(true), watch::Sender::new(false));
         let (is_open, clients) = (watch::Sender::new(true), watch::Sender::new(0));
         let (leases, hook) = (std::sync::Mutex::default(), watch::Sender::new(None));
-        Arc::new(Self { running, may_end, leases, is_open, clients, hook })
+        let (exists, started) = (watch::Sender::new(true), watch::Sender::new(true));
+        Arc::new(Self { running, may_end, leases, is_open, clients, hook, exists, started })
     }
 }
 
@@ -84,7 +87,8 @@ impl Controller for Slow {
 
     async fn observe(&self) -> Result<Observed, ExecutorError> {
         let (running, hooks_left) = (*self.running.borrow(), self.hook.borrow().is_some());
-        Ok(Observed { exists: true, started: true, running, hooks_left, ..Observed::default() })
+        let (exists, started) = (*self.exists.borrow(), *self.started.borrow());
+        Ok(Observed { exists, started, running, hooks_left, ..Observed::default() })
     }
 
     async fn connections(&self) -> Result<usize, ExecutorError> {
@@ -107,6 +111,7 @@ impl Controller for Slow {
     }
 
     async fn remove(&self) -> Result<(), ExecutorError> {
+        self.exists.send_replace(false);
         Ok(())
     }
 
@@ -209,4 +214,26 @@ async fn a_container_is_told_how_long_it_may_run_without_its_agent() {
     shared.lease.renew(sent);
     assert!(waiting.await, "it looks again at once");
     assert_eq!((manager.act().now_or_never(), told()), (None, vec![18, 17]));
+}
+
+#[tokio::test]
+async fn a_container_that_was_never_started_goes_when_its_task_is_over() {
+    let directory = tempfile::tempdir().unwrap();
+    let (shared, mut task) = alone(&HandClock::at(1_000_000_000_000), directory.path(), i64::MAX);
+    task.spec.single = false;
+    for (state, desired, started, stays) in [
+        (TaskState::Ready, TaskState::Ready, false, true),
+        (TaskState::Shutdown, TaskState::Shutdown, true, true),
+        (TaskState::Failed, TaskState::Shutdown, false, true),
+        (TaskState::Shutdown, TaskState::Shutdown, false, false),
+    ] {
+        (task.status.state, task.desired_state) = (state, desired);
+        let controller = Slow::new();
+        controller.running.send_replace(false);
+        controller.started.send_replace(started);
+        let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+        let mut manager = TaskManager::new(task.clone(), wanted, controller.clone(), shared.clone());
+        assert_eq!(manager.act().now_or_never(), None);
+        assert_eq!(*controller.exists.borrow(), stays, "{state:?}, started: {started}");
+    }
 }

@@ -37,7 +37,11 @@ fn open(machine: &Machine, task: &Task, options: &LogOptions) -> Result<Option<L
         stdout: options.stdout,
         stderr: options.stderr,
     };
-    machine.runtime.logs(&id, wanted).map(Some).map_err(of_runtime)
+    match machine.runtime.logs(&id, wanted) {
+        // It was removed meanwhile.
+        Err(error) if error.is_not_found() => Ok(None),
+        opened => opened.map(Some).map_err(of_runtime),
+    }
 }
 
 fn line(entry: LogEntry) -> LogLine {
