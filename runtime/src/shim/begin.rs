@@ -1,5 +1,6 @@
 //! The beginning of each of a container's lives: made by the kernel's side, program started, on record.
 
+use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::{self, process};
 use crate::lifecycle::create::provide_sources;
 use crate::lifecycle::launch::{DnsSettings, Launch};
-use crate::records::config::ContainerRecord;
+use crate::records::config::{ContainerRecord, NetworkMode};
 use crate::records::state::{Health, ProcessId, Status};
 use crate::streams::ends::StreamEnds;
 
@@ -102,26 +103,44 @@ impl Shim {
         Ok(created.warnings)
     }
 
-    /// Begins the next life; false when that did not work.
+    /// Begins the next life, or puts it off; false when there is none.
     pub(super) fn begin_again(&mut self) -> bool {
         let again = Launch::load(&self.place.paths).and_then(|launch| {
-            kernel::delete(&launch.container)?;
             let record: Option<ContainerRecord> = files::load(&self.place.paths.record())?;
-            record.iter().try_for_each(|record| provide_sources(&record.mounts))?;
-            if let Some(path) = super::own_network(&launch) {
-                super::namespaces::renew(path, &self.place.mounts).map_err(Error::file("join the network at", path))?;
+            if let Some(path) = super::own_network(&launch)
+                && let Err(error) = super::namespaces::renew(path, &self.place.mounts)
+            {
+                if error.kind() == ErrorKind::NotFound
+                    && let Some(NetworkMode::Container(other)) = record.as_ref().map(|record| &record.config.network)
+                    && self.place.roots.container(other).record().exists()
+                {
+                    self.wait_for_network_of(other);
+                    return Ok(());
+                }
+                return Err(Error::file("join the network at", path)(error));
             }
+            kernel::delete(&launch.container)?;
+            record.iter().try_for_each(|record| provide_sources(&record.mounts))?;
             self.state.restart_count += 1;
-            self.begin(launch)
+            self.begin(launch).map(drop)
         });
         match again {
-            Ok(_) => true,
+            Ok(()) => true,
             Err(error) => {
                 self.not_begun(&error);
                 self.state.status = Status::Exited;
                 self.save();
                 false
             }
+        }
+    }
+
+    /// The other container may be started again. That it is waited for counts as no restart.
+    fn wait_for_network_of(&mut self, other: &str) {
+        self.phase = Phase::Between(Instant::now() + self.backoff.next(Duration::ZERO));
+        if self.state.error.is_empty() {
+            self.state.error = format!("cannot join network namespace of a non running container: {other}");
+            self.save_soon();
         }
     }
 

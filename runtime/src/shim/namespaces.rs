@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::sys::statfs::{NSFS_MAGIC, statfs};
+use nix::sys::statfs::{NSFS_MAGIC, fstatfs, statfs};
 use skep_net::NetPaths;
 
 use crate::kernel::cgroup::unescape;
@@ -60,7 +60,12 @@ pub(super) fn renew(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
     setns(mounts, CloneFlags::CLONE_NEWNS)?;
     let namespace = File::open(path);
     setns(&own, CloneFlags::CLONE_NEWNS)?;
-    bind(&namespace?, path)
+    let namespace = namespace?;
+    // Its file is there a moment before it.
+    if fstatfs(&namespace)?.filesystem_type() != NSFS_MAGIC {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    bind(&namespace, path)
 }
 
 fn bind(namespace: &File, path: &Path) -> io::Result<()> {

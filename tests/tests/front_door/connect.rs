@@ -537,6 +537,31 @@ fn a_next_life_is_in_the_network_that_the_other_has_now() {
 }
 
 #[test]
+fn a_next_life_waits_for_the_others_network_as_long_as_that_may_come_back() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    sleeper(node, "vpn", &[]);
+    let run = ["run", "-d", "--name", "app", "--restart", "always", "--network", "container:vpn"];
+    node.skep(&[&run[..], &["busybox", "sh", "-c", "until rm /go; do sleep 0.2; done"]].concat()).ok();
+    let wait_for = |words: &[&str], wanted: &str| {
+        wait_until(Duration::from_secs(90), wanted, || {
+            let said = node.skep(words);
+            said.stdout.contains(wanted).then_some(()).ok_or(said.to_string())
+        });
+    };
+    let state = ["inspect", "--format", "{{.State.Status}} {{.RestartCount}} {{.State.Error}}", "app"];
+    node.skep(&["stop", "-t", "0", "vpn"]).ok();
+    node.skep(&["exec", "app", "touch", "/go"]);
+    wait_for(&state, "restarting 0 cannot join");
+    node.skep(&["start", "vpn"]).ok();
+    wait_for(&["exec", "app", "ip", "route"], "default via");
+    node.skep(&["rm", "-f", "vpn"]).ok();
+    node.skep(&["exec", "app", "touch", "/go"]);
+    wait_for(&state, "exited 1");
+    node.skep(&["rm", "app"]).ok();
+}
+
+#[test]
 fn a_container_keeps_the_way_out_that_it_has_chosen() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
