@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_cluster::api::{CreateAttachmentRequest, UpdateAttachmentRequest};
+use skep_cluster::api::{Attachment, CreateAttachmentRequest, UpdateAttachmentRequest};
 use skep_common::names::short_id;
 use skep_net::NetworkId;
 use skep_runtime::Runtime;
@@ -156,8 +156,11 @@ async fn lend_again(
         address,
     };
     let Some(had) = had else {
-        client.create_attachment(request(String::new())).await?;
-        return Ok(client.update_attachment(news).await.map(drop)?);
+        let known = client.create_attachment(request(String::new())).await?.attachment;
+        if known.is_none_or(|known| is_news(&news, &known)) {
+            client.update_attachment(news).await?;
+        }
+        return Ok(());
     };
     let answer = match client.create_attachment(request(had.to_string())).await {
         Err(error) if error.kind() == ErrorKind::Conflict => {
@@ -174,6 +177,10 @@ async fn lend_again(
         aside(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
     }
     Ok(())
+}
+
+fn is_news(news: &UpdateAttachmentRequest, known: &Attachment) -> bool {
+    news.container_name != known.container_name || news.aliases != known.aliases || news.resting != known.resting
 }
 
 /// A container that has gone while its address was asked for again may have given it back before it was lent. Its record changes
@@ -231,4 +238,19 @@ fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Leas
         Some((Lease { container: container.to_owned(), network: network.to_owned() }, fate))
     };
     std::fs::read_dir(markers).into_iter().flatten().flatten().filter_map(fate).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_the_swarm_has_answered_is_no_news_to_it() {
+        let news = UpdateAttachmentRequest { container_name: "a".into(), ..UpdateAttachmentRequest::default() };
+        let known = Attachment { container_name: "a".into(), ..Attachment::default() };
+        assert!(!is_news(&news, &known));
+        assert!(is_news(&news, &Attachment { container_name: "b".into(), ..known.clone() }));
+        assert!(is_news(&news, &Attachment { aliases: vec!["b".into()], ..known.clone() }));
+        assert!(is_news(&news, &Attachment { resting: true, ..known }));
+    }
 }
