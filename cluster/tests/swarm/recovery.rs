@@ -2,7 +2,7 @@
 
 use futures::TryStreamExt;
 use skep_cluster::api::{
-    ClusterSpec, InitRequest, Node, Reachability, RestoreFrom, SaveSnapshotRequest, UpdateServiceRequest,
+    ClusterSpec, InitRequest, Node, NodeRole, Reachability, RestoreFrom, SaveSnapshotRequest, UpdateServiceRequest,
 };
 use skep_cluster::backup;
 use skep_cluster::node::is_joined;
@@ -147,4 +147,33 @@ async fn a_manager_that_cannot_run_leaves_by_force_only() {
     assert!(node.leave(false).await.unwrap_err().message().contains("--force"));
     drop(taken);
     eventually("its state", || async { node.service("web").await.ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manager_goes_on_alone_whose_log_ends_before_it_has_joined() {
+    let [mut first, mut late] = ["m1", "m2"].map(TestNode::start);
+    first.init().await;
+    first.create_service("web", 0).await.unwrap();
+    first.kill();
+    let early = ["swarm/raft/log", "swarm/raft/log.length", "swarm/raft/snapshot", "swarm/certificates/raft.key"];
+    let early = early.map(|name| (late.root().join(name), std::fs::read(first.root().join(name)).ok()));
+    first.run();
+    eventually("its state", || async { first.service("web").await.ok() }).await;
+    late.join(&first.tokens().await.1, &first).await.unwrap();
+    let id = late.id().await;
+    late.kill();
+    first.kill();
+    // As if no more than that had reached it.
+    for (path, content) in early {
+        std::fs::remove_file(&path).ok();
+        if let Some(content) = content {
+            std::fs::write(path, content).unwrap();
+        }
+    }
+
+    late.run();
+    late.client().await.init(InitRequest { force_new_cluster: true, ..InitRequest::default() }).await.unwrap();
+    let listed = eventually("the node is ready", || async { late.node(&id).await.filter(is_ready) }).await;
+    assert_eq!(listed.role(), NodeRole::Manager);
+    late.service("web").await.unwrap();
 }

@@ -46,6 +46,19 @@ fn an_option_of_logs_is_for_the_driver_that_is_there() {
 }
 
 #[test]
+fn an_option_of_the_swarms_logs_is_for_the_driver_that_is_there() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    node.skep(&["swarm", "update", "--log-driver", "syslog", "--log-opt", "syslog-address=udp://127.0.0.1:514"]).ok();
+    node.skep(&["swarm", "update", "--log-opt", "syslog-format=rfc5424"]).ok();
+    node.skep(&["service", "create", "-d", "--name", "web", "nginx"]).ok();
+    swarm::wait_running(node, "web", 1);
+    let told = node.skep(&["inspect", "-f", "{{json .HostConfig.LogConfig}}", &swarm::container_of(node, "web")]).ok();
+    assert!(["\"syslog\"", "127.0.0.1", "rfc5424"].iter().all(|word| told.contains(word)), "{told}");
+}
+
+#[test]
 fn who_ends_autoscaling_may_name_the_replicas() {
     let web = Web::with("hostname: web");
     web.update("--autoscale-min 2 --autoscale-max 3 --autoscale-cpu 50");

@@ -250,3 +250,36 @@ impl ImageShelf for Sharing {
         .boxed()
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use jiff::Timestamp;
+    use serde_json::json;
+    use skep_image::Draft;
+
+    use super::*;
+
+    #[test]
+    fn the_newest_images_are_told_first() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(directory.path()).unwrap();
+        let ids = ["a", "b", "c"].map(|name| {
+            let configuration = json!({"os": "linux", "architecture": "amd64", "config": {"Cmd": [name]}});
+            let mut draft = Draft::new(&store, None).unwrap();
+            draft.add_layer([0_u8; 1024].as_slice()).unwrap();
+            let tag = format!("app:{name}").parse().unwrap();
+            draft.finish(configuration.as_object().unwrap().clone(), &[tag]).unwrap()
+        });
+        // Twice: one order may happen to be that of the digests.
+        for (seconds, expected) in [([1, 3, 2], "bca"), ([2, 1, 3], "cab")] {
+            for (id, second) in ids.iter().zip(seconds) {
+                store.set_asked_at(id, Timestamp::from_second(second).unwrap()).unwrap();
+            }
+            let listed = Sharing::new(store.clone()).listed().unwrap();
+            let tags: String = listed.tagged.iter().map(|own| own.name.rsplit_once(':').unwrap().1).collect();
+            assert_eq!(tags, expected);
+            assert_eq!(listed.images, Vec::from_iter(listed.tagged.into_iter().map(|own| own.digest)));
+        }
+    }
+}
