@@ -131,17 +131,17 @@ fn lenient(alphabet: &base64::alphabet::Alphabet) -> GeneralPurpose {
     GeneralPurpose::new(alphabet, config)
 }
 
-/// The content of docker's `X-Registry-Auth`.
+/// The content of docker's `X-Registry-Auth`. docker-py writes capitals where it has asked a helper.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Header {
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(alias = "Username", skip_serializing_if = "String::is_empty")]
     username: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(alias = "Password", skip_serializing_if = "String::is_empty")]
     password: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(alias = "IdentityToken", skip_serializing_if = "Option::is_none")]
     identitytoken: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(alias = "RegistryToken", skip_serializing_if = "Option::is_none")]
     registrytoken: Option<String>,
 }
 
@@ -217,5 +217,15 @@ mod tests {
         let credentials = Credentials::basic("me", "a:b:c");
         assert_eq!(Credentials::from_basic(&credentials.to_basic()), Some(credentials));
         assert_eq!(Credentials::from_basic("bm9jb2xvbg=="), None);
+    }
+
+    #[test]
+    fn the_header_is_read_as_docker_py_has_it_from_a_helper() {
+        let read = |json: &str| {
+            let header = base64::engine::general_purpose::URL_SAFE.encode(json);
+            Credentials::from_registry_auth_header(&header).unwrap().unwrap()
+        };
+        assert_eq!(read(r#"{"ServerAddress":"r","Username":"u","Password":"p"}"#), Credentials::basic("u", "p"));
+        assert_eq!(read(r#"{"IdentityToken":"i"}"#).identity_token.as_deref(), Some("i"));
     }
 }
