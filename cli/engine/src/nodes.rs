@@ -263,7 +263,10 @@ fn plugins() -> Vec<docker::Plugin> {
 /// # Errors
 /// [`ErrorKind::BadArgument`] for a word that is none.
 fn spec(request: &docker::NodeSpec) -> Result<NodeSpec> {
-    refuse_all(&request.other)?;
+    // Portainer says again what the address says.
+    let mut other = request.other.clone();
+    other.retain(|name, _| !["Id", "Version"].contains(&name.as_str()));
+    refuse_all(&other)?;
     let mut spec = NodeSpec::default();
     let annotations = spec.annotations.get_or_insert_default();
     annotations.name = request.name.clone().unwrap_or_default();
@@ -386,5 +389,11 @@ mod tests {
         );
         let asleep = NodeChange { availability: Some("asleep".to_owned()), ..NodeChange::default() };
         assert_eq!(asleep.check().unwrap_err().kind(), ErrorKind::BadArgument);
+    }
+
+    #[test]
+    fn a_request_may_say_again_which_node_it_is_for() {
+        let asked = serde_json::json!({"Id": "n1", "Version": 9, "Role": "worker", "Availability": "drain"});
+        assert_eq!(spec(&serde_json::from_value(asked).unwrap()).unwrap().availability().word(), "drain");
     }
 }

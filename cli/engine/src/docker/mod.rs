@@ -51,6 +51,9 @@ pub(crate) const NEVER: &str = "0001-01-01T00:00:00Z";
 /// Go's zero time in seconds since 1970.
 pub const NEVER_SECONDS: i64 = -62_135_596_800;
 
+/// What Portainer's pages note for themselves in what they send.
+const OF_PORTAINER: [&str; 2] = ["$$hashKey", "registryId"];
+
 /// A moment as the JSON has it; `None` for one that never was.
 pub fn moment(text: &str) -> Option<Timestamp> {
     (text != NEVER).then(|| text.parse().ok()).flatten()
@@ -193,5 +196,6 @@ pub(crate) fn refuse(name: &str, value: &impl Serialize) -> Result<()> {
 /// # Errors
 /// [`crate::ErrorKind::NotSupported`].
 pub(crate) fn refuse_all(fields: &serde_json::Map<String, Value>) -> Result<()> {
-    fields.iter().try_for_each(|(name, value)| refuse(name, value))
+    let mut asked = fields.iter().filter(|(name, _)| !OF_PORTAINER.contains(&name.as_str()));
+    asked.try_for_each(|(name, value)| refuse(name, value))
 }

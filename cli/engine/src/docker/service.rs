@@ -624,8 +624,10 @@ impl TryFrom<f32> for Ratio {
     type Error = Error;
 
     fn try_from(ratio: f32) -> Result<Self> {
+        // By its digits, or 0.1 would be told as 0.10000000149011612.
+        let wide = ratio.to_string().parse::<f64>().ok();
         // Only what is no share, such as infinity, is no number in JSON.
-        let number = Number::from_f64(f64::from(ratio)).ok_or_else(|| no_share(ratio))?;
+        let number = wide.and_then(Number::from_f64).ok_or_else(|| no_share(ratio))?;
         Self(number).checked()
     }
 }

@@ -46,7 +46,8 @@ impl ListTasks {
     /// [`crate::ErrorKind::BadArgument`].
     fn check(&self) -> Result<()> {
         self.filters.accept(&["id", "name", "label", "node", "runtime", "service", "desired-state"])?;
-        self.filters.check("desired-state", &["running", "shutdown", "accepted"])
+        let states = ["running", "ready", "shutdown", "accepted"];
+        self.filters.check_each("desired-state", |wanted| states.iter().any(|state| state.eq_ignore_ascii_case(wanted)))
     }
 
     /// Those of the tasks that are asked for.
@@ -63,13 +64,15 @@ impl ListTasks {
             state if state > TaskState::Running => "shutdown",
             _ => "accepted",
         };
+        let waits = task.desired_state() == TaskState::Ready;
+        let is_desired = |word: &str| word.eq_ignore_ascii_case(desired) || waits && word.eq_ignore_ascii_case("ready");
         let name = format!("{}.{}", listed.task.name_in(&listed.service), task.id);
         let filters = &self.filters;
         filters.any("id", |id| task.id.starts_with(id))
             && filters.any("name", |wanted| name.starts_with(wanted))
             && filters.any("node", |node| task.node_id == node || listed.node == node)
             && filters.any("service", |service| task.service_id == service || listed.service == service)
-            && filters.any("desired-state", |wanted| wanted == desired)
+            && filters.any("desired-state", is_desired)
             && filters.any("runtime", |runtime| runtime == RUNTIME)
             && filters.labels("label", labels)
     }
@@ -283,5 +286,17 @@ mod tests {
         };
         assert_eq!(told("10.0.1.3/24").unwrap(), ["10.0.1.3/24"]);
         assert_eq!(told(""), None);
+    }
+
+    #[test]
+    fn desired_states_are_asked_for_as_lists_show_them() {
+        for (state, word, expected) in [
+            (TaskState::Running, "Running", true),
+            (TaskState::Running, "Shutdown", false),
+            (TaskState::Ready, "Ready", true),
+            (TaskState::Running, "ready", false),
+        ] {
+            assert_eq!(wanted(state, &[("desired-state", word)]).unwrap(), expected, "{state:?} {word}");
+        }
     }
 }

@@ -265,3 +265,19 @@ fn what_is_not_said_stays() {
     assert_eq!((update.parallelism, update.delay_ns, update.max_failure_ratio), (0, 8, 0.5));
     assert_eq!((there.endpoint, there.mode), (before.endpoint, before.mode));
 }
+
+#[test]
+fn what_portainer_notes_for_itself_asks_for_nothing() {
+    let plain = body(json!({"Image": "x", "Mounts": [{"Type": "bind", "Source": "/a", "Target": "/b"}]}));
+    let mut noted = plain.clone();
+    noted["registryId"] = json!(2);
+    noted["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["$$hashKey"] = json!("object:7");
+    assert_eq!(read(noted).unwrap(), read(plain).unwrap());
+}
+
+#[test]
+fn a_share_is_told_with_the_digits_that_it_was_asked_with() {
+    let wanted = read(json!({"UpdateConfig": {"MaxFailureRatio": 0.1}})).unwrap();
+    let told = serde_json::to_value(shape::spec(Some(&wanted))).unwrap();
+    assert_eq!(told["UpdateConfig"]["MaxFailureRatio"].to_string(), "0.1");
+}
