@@ -219,6 +219,7 @@ def swarm():
     said = f"a secret, a config, %s at {client.info()['Name']}\n".encode()
     wait("both tasks", lambda: b"".join(service.logs(stdout=True)) == said % b"one" * 2)
     assert client.services.list(filters={"label": me}) == [service]
+    assert "Reservations" not in service.attrs["Spec"]["TaskTemplate"]["Resources"], service.attrs
     assert service.scale(1)
     service.reload()
     # An update keeps what it does not name, but for where tasks may run.
@@ -229,6 +230,11 @@ def swarm():
     for made in (service, secret, config):
         made.remove()
     assert client.services.list(filters={"label": me}) == []
+    # Ansible names every network by its id.
+    host = client.networks.get("host").id
+    bare = client.services.create("busybox", mode=ServiceMode("replicated", replicas=0), networks=[host])
+    assert bare.attrs["Spec"]["TaskTemplate"]["Networks"] == [{"Target": "host"}], bare.attrs
+    bare.remove()
 
 
 is_manager = client.info()["Swarm"]["ControlAvailable"]

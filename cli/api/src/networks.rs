@@ -7,7 +7,7 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::docker::network::{ConnectRequest, CreateRequest, DisconnectRequest, Network};
-use skep_engine::networks::{ListNetworks, PruneNetworks, status};
+use skep_engine::networks::{ListNetworks, PruneNetworks, is_builtin, status};
 use skep_engine::{Error, ErrorKind};
 
 use crate::Node;
@@ -58,6 +58,10 @@ async fn inspect(
     Query(asked): Query<Inspection>,
 ) -> Result<Json<Value>> {
     let mut network = node.engine.inspect_network(&id).await?;
+    // Docker's client looks for a service's networks there. The swarm knows those that every node has by their names.
+    if asked.scope.as_deref() == Some("swarm") && is_builtin(&network) {
+        network = Network { id: network.name.clone(), scope: "swarm".to_owned(), ..network };
+    }
     if asked.scope.is_some_and(|scope| !scope.is_empty() && scope != network.scope) {
         return Err(Failure::new(StatusCode::NOT_FOUND, format!("network {id} not found")));
     }

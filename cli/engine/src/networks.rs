@@ -20,7 +20,7 @@ use skep_net::{Ipv6Pool, NetworkDriver, NetworkSpec, NetworkView};
 
 pub use self::connect::Joining;
 pub use self::examine::Examined;
-pub use self::list::{ListNetworks, ListedNetworks};
+pub use self::list::{ListNetworks, ListedNetworks, is_builtin};
 pub use self::remove::{PruneNetworks, PrunedNetworks};
 pub(crate) use self::shape::{BRIDGE_OPTION, VXLAN_OPTION};
 pub use self::status::{Status, status};

@@ -37,6 +37,7 @@ fn the_docker_cli_drives_a_swarm_from_each_node() {
     let [one, two, three] = &apis[..] else { panic!("three nodes") };
     form(&lab, &apis);
     services(&lab, one, two);
+    hosts_network(one);
     secrets_and_configs(two);
     drive_swarm(&lab, two);
     stack(&lab, three);
@@ -76,6 +77,10 @@ fn services(lab: &Lab, one: &Api, two: &Api) {
     // Newer clients name the service by its id.
     assert!(created.lines().last().is_some_and(|line| line.ends_with(" converged")), "{created}");
     wait_mesh(lab, 8080, "nginx:latest");
+    // As shepherd finds out that an update has changed nothing.
+    two.docker(&["service", "update", "-d", "web"]).ok();
+    let before = ["service", "inspect", "-f", "{{.PreviousSpec.TaskTemplate.ContainerSpec.Image}}", "web"];
+    assert!(two.docker(&before).ok().starts_with("nginx"));
     let update = ["service", "update", "--image", "nginx:alpine", "--env-add", "C=d", "--update-order", "start-first"];
     one.docker(&[&update[..], &["web"]].concat()).ok();
     wait_mesh(lab, 8080, "nginx:alpine");
@@ -108,6 +113,16 @@ fn services(lab: &Lab, one: &Api, two: &Api) {
     let task = two.docker(&["service", "ps", "-q", "job"]).ok();
     assert_eq!(one.docker(&["service", "logs", "--raw", &task]).ok(), "done");
     one.docker(&["service", "rm", "web", "job"]).ok();
+}
+
+/// The client looks for it among the swarm's.
+fn hosts_network(api: &Api) {
+    let networks = || api.docker(&["service", "inspect", "-f", "{{json .Spec.TaskTemplate.Networks}}", "bare"]).ok();
+    api.docker(&["service", "create", "-d", "--name", "bare", "--replicas", "0", "--network", "host", "busybox"]).ok();
+    assert_eq!(networks(), r#"[{"Target":"host"}]"#);
+    api.docker(&["service", "update", "-d", "--network-rm", "host", "bare"]).ok();
+    assert_eq!(networks(), "null");
+    api.docker(&["service", "rm", "bare"]).ok();
 }
 
 fn secrets_and_configs(api: &Api) {

@@ -6,7 +6,8 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_engine::docker::service::{CreateResponse, Service, ServiceSpec};
+use skep_engine::docker::service::{Amounts, CreateResponse, Service, ServiceSpec};
+use skep_engine::networks::is_builtin;
 use skep_engine::services::image::Pinning;
 use skep_engine::services::{ListServices, insert_defaults};
 use skep_image::PullOptions;
@@ -17,6 +18,9 @@ use crate::failure::{Failure, Result};
 use crate::images::options;
 use crate::query::{Body, Filtered, Flag, Optional, Query};
 use crate::version::Version;
+
+/// Of the id of a machine's own network: the swarm's have shorter ones, and names.
+const OWN_ID_LENGTH: usize = 64;
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
@@ -58,8 +62,19 @@ async fn inspect(
     Query(asked): Query<Inspection>,
 ) -> Result<Json<Service>> {
     let mut service = node.engine.swarm().await?.service(&id).await?;
+    // To docker an update that has changed nothing leaves one, too: shepherd ends where there is none.
+    if service.previous_spec.is_none() && service.update_status.is_none() && service.updated_at != service.created_at {
+        service.previous_spec = Some(service.spec.clone());
+    }
     if asked.insert_defaults.0 {
         insert_defaults(&mut service.spec);
+    } else if let Some(resources) = &mut service.spec.task_template.resources
+        && resources.limits != resources.reservations
+    {
+        // Terraform, asked for one of them, would plan to take the empty other away at every run.
+        for amounts in [&mut resources.limits, &mut resources.reservations] {
+            *amounts = amounts.take().filter(|amounts| *amounts != Amounts::default());
+        }
     }
     Ok(Json(service))
 }
@@ -68,12 +83,25 @@ async fn create(
     State(node): State<Node>,
     version: Version,
     headers: HeaderMap,
-    Body(spec): Body<ServiceSpec>,
+    Body(mut spec): Body<ServiceSpec>,
 ) -> Result<(StatusCode, Json<CreateResponse>)> {
     let registries = options(&node, &headers).await?;
     let swarm = node.engine.swarm().await?;
+    name_builtin_networks(&node, &mut spec).await;
     let created = swarm.create_service(&spec, &registries, pinning(version, &registries)).await?;
     Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Ansible asks for `host` by the id that it has on this machine, which the swarm does not know.
+async fn name_builtin_networks(node: &Node, spec: &mut ServiceSpec) {
+    for networks in [&mut spec.task_template.networks, &mut spec.networks] {
+        for attachment in networks.as_deref_mut().unwrap_or_default() {
+            let Some(id) = attachment.target.clone().filter(|id| id.len() == OWN_ID_LENGTH) else { continue };
+            if let Some(network) = node.engine.inspect_network(&id).await.ok().filter(is_builtin) {
+                attachment.target = Some(network.name);
+            }
+        }
+    }
 }
 
 /// Since version 1.30 it is the clients who look the image up, and name it as they want to have it.
@@ -119,7 +147,7 @@ async fn update(
     Path(id): Path<String>,
     Query(asked): Query<Change>,
     headers: HeaderMap,
-    Optional(spec): Optional<ServiceSpec>,
+    Optional(mut spec): Optional<ServiceSpec>,
 ) -> Result<Json<Value>> {
     let (version, with_previous_auth) = (asked.version.of("service")?, asked.with_previous_auth()?);
     let is_rollback = asked.is_rollback()?;
@@ -130,6 +158,7 @@ async fn update(
     } else {
         let registries = options(&node, &headers).await?;
         let pinning = Pinning { with_previous_auth, ..pinning(api, &registries) };
+        name_builtin_networks(&node, &mut spec).await;
         let changed = swarm.update_service(&id, version, &spec, &registries, pinning).await?;
         warnings = Some(changed.warnings).filter(|warnings| !warnings.is_empty());
     }

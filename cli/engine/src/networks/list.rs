@@ -148,7 +148,7 @@ fn carried(overlay: OverlayIntent) -> SwarmNetwork {
 }
 
 /// Whether users did not make it.
-pub(super) fn is_builtin(network: &Network) -> bool {
+pub fn is_builtin(network: &Network) -> bool {
     matches!(network.name.as_str(), "bridge" | "host" | "none")
 }
 
