@@ -12,6 +12,7 @@ use crate::place::{Error, Place, Result};
 pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
     let invalid = |what: &str| Error::at(place, format!("invalid port {text:?}: {what}"));
     let (ports, protocol) = split_protocol(text);
+    let protocol = protocol.to_ascii_lowercase();
     let (before, target) = ports.rsplit_once(':').unwrap_or(("", ports));
     let (host, published) = before.rsplit_once(':').unwrap_or(("", before));
     let (first, last) = parse_range(target)
@@ -36,7 +37,7 @@ pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
             ("host_ip", host),
             ("target", target.as_str()),
             ("published", published.as_str()),
-            ("protocol", protocol),
+            ("protocol", protocol.as_str()),
         ];
         Node::texts(place, fields)
     };

@@ -362,3 +362,38 @@ fn many_services_are_read() {
         (0..200).map(|n| format!("  s{n}:\n    image: nginx\n    ports: [\"{}:80\"]\n", 8000 + n)).collect();
     assert_eq!(project(&format!("services:\n{services}")).ordered().len(), 200);
 }
+
+#[test]
+fn within_brackets_and_quotes_lines_begin_anywhere() {
+    for keys in [
+        "command: [\n  \"a\",\n  \"b\"\n]",
+        "command: [\na,\nb\n]",
+        "command: \"a\nb\"",
+        "command: \"\n  \\\"a\\\"\n  b\n\"",
+        "command: ' ''a''\nb'",
+    ] {
+        assert_eq!(project(&web(keys)).services["web"].command.clone().unwrap(), ["a", "b"], "{keys}");
+    }
+    let error = refused(&web("command: [\n\"a\"\n]\nprivileged: maybe"));
+    assert!(error.starts_with("/p/compose.yaml:7: services.web.privileged"), "{error}");
+    for open in ["command: [\"a\"\nuser: b", "command: \"a\nuser: b"] {
+        assert!(refused(&web(open)).contains(": yaml: "), "{open}");
+    }
+}
+
+#[test]
+fn a_mode_may_be_a_number_as_docker_writes_it() {
+    let numbers = [("292", 0o444), ("365", 0o555), ("256", 0o400), ("420", 0o644), ("1023", 0o1777)];
+    let octal = [("0365", 0o365), ("0o440", 0o440), ("400", 0o400), ("755", 0o755), ("1777", 0o1777)];
+    for (text, mode) in numbers.into_iter().chain(octal) {
+        let keys = format!("configs: [{{source: page, mode: {text}}}]");
+        let project = project(&format!("{}configs:\n  page: {{content: a}}\n", web(&keys)));
+        assert_eq!(project.services["web"].configs[0].mode.unwrap().0, mode, "{text}");
+    }
+}
+
+#[test]
+fn a_protocol_may_be_in_capitals() {
+    let project = project(&web("ports: [\"53:53/UDP\"]"));
+    assert_eq!(project.services["web"].ports[0].protocol.as_deref(), Some("udp"));
+}

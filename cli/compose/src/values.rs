@@ -22,7 +22,7 @@ pub struct Microseconds(pub i64);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Cpus(pub i64);
 
-/// Permissions, from `0440`: octal, as everywhere.
+/// Permissions, from `0440`, or from the number that this is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FileMode(pub u32);
 
@@ -54,9 +54,21 @@ amounts! {
         duration::parse_nanoseconds(text).map(|time| time / 1_000).map_err(|error| error.to_string())
     }),
     Cpus: |text| limits::parse_cpus(text).map_err(|error| error.to_string()),
-    FileMode: |text| {
-        u32::from_str_radix(text.trim_start_matches("0o"), 8).map_err(|_| format!("{text:?} is no octal mode"))
-    },
+    FileMode: |text| file_mode(text).ok_or_else(|| format!("{text:?} is no octal mode")),
+}
+
+/// People write `555` for what `docker stack config` writes as `365`. Without a nought before it, it is octal where that lets
+/// the owner read, and others do no more than he.
+fn file_mode(text: &str) -> Option<u32> {
+    let octal = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
+    if text.starts_with('0') {
+        return octal;
+    }
+    let is_usual = |mode: u32| {
+        let (owner, others) = ((mode >> 6) & 0o7, ((mode >> 3) | mode) & 0o7);
+        (owner | others | 0o4) == owner
+    };
+    octal.into_iter().chain(text.parse::<u32>().ok()).find(|mode| is_usual(*mode)).or(octal)
 }
 
 impl fmt::Display for Bytes {

@@ -14,6 +14,12 @@ const DEPTH_MAX: usize = 64;
 /// How many values a file may have once its aliases are what they stand for.
 const SIZE_MAX: usize = 1_000_000;
 
+/// How often lines of a file are indented: each time it is read anew.
+const INDENTS_MAX: usize = 1000;
+
+/// What they are indented by.
+const INDENT: &str = "                ";
+
 /// The key whose value is merged into the map that it is in.
 const MERGE: &str = "<<";
 
@@ -22,13 +28,50 @@ const MERGE: &str = "<<";
 /// # Errors
 /// It is not YAML, or larger than any project.
 pub(crate) fn read(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut reader = Reader { parser: Parser::new_from_str(text), file, anchors: BTreeMap::new(), size: 0 };
+    let text = indented(text.strip_prefix('\u{feff}').unwrap_or(text));
+    let mut reader = Reader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: 0 };
     let mut documents = Vec::new();
     loop {
         match reader.event()?.0 {
             Event::StreamEnd => return Ok(documents),
             Event::DocumentStart(_) => documents.push(reader.node(0)?),
+            _ => {}
+        }
+    }
+}
+
+/// Within brackets and quotes, where it means nothing, docker asks for no indentation. YAML does: lines get what they lack.
+fn indented(text: &str) -> String {
+    let mut text = text.to_owned();
+    for _ in 0..INDENTS_MAX {
+        let Some(error) = Parser::new_from_str(&text).find_map(|event| event.err()) else { break };
+        let (line, column) = (error.marker().line().saturating_sub(1), error.marker().col());
+        let lines = text.split_inclusive('\n');
+        let lacking = match error.info() {
+            "invalid indentation" | "invalid indentation in flow construct" => line..=line,
+            "invalid indentation in quoted scalar" => {
+                let rest = lines.clone().skip(line).flat_map(str::chars).skip(column);
+                let Some(breaks) = breaks_in_quotes(rest) else { break };
+                line + 1..=line + breaks
+            }
+            _ => break,
+        };
+        let indent = |index: usize| if lacking.contains(&index) { INDENT } else { "" };
+        text = lines.enumerate().flat_map(|(index, line)| [indent(index), line]).collect();
+    }
+    text
+}
+
+/// How many lines end between the quote that comes first and the one that closes it, if one does.
+fn breaks_in_quotes(text: impl Iterator<Item = char>) -> Option<usize> {
+    let mut text = text.peekable();
+    let (quote, mut breaks) = (text.next()?, 0);
+    loop {
+        match (quote, text.next()?) {
+            (_, '\n') => breaks += 1,
+            ('"', '\\') => _ = text.next_if(|next| *next != '\n'),
+            ('\'', '\'') if text.next_if_eq(&quote).is_some() => {}
+            (_, other) if other == quote => return Some(breaks),
             _ => {}
         }
     }
