@@ -4,6 +4,7 @@
 //! something; both by name, with the line.
 
 use skep_cluster::model::PREDEFINED_NETWORKS;
+use skep_cluster::model::constraints::check_spread;
 use skep_compose::model::{self, Condition, FileMount, Port, Service, UpdateConfig as Update};
 use skep_compose::{ImagePolicy, Project, Warning};
 use skep_image::Platform;
@@ -110,14 +111,33 @@ pub(super) fn image(project: &Project, key: &str, service: &Service) -> String {
     shared::image(&project.usual_name, key, service)
 }
 
+fn is_global(service: &Service) -> bool {
+    service.deploy.as_ref().and_then(|deploy| deploy.mode.as_ref()).is_some_and(|mode| mode.starts_with("global"))
+}
+
+/// Whether nodes have such a value. Docker passes over other preferences.
+fn spreads(preference: &model::Preference) -> bool {
+    check_spread(std::slice::from_ref(&preference.spread)).is_ok()
+}
+
 /// Warns of what does not count beside what `deploy` says.
 fn check_deploy(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     let Some(deploy) = &service.deploy else { return };
-    let is_global = deploy.mode.as_ref().is_some_and(|mode| mode.starts_with("global"));
+    let is_global = is_global(service);
     let for_each_node = "it is left out: each node has one task of a global service";
     for (path, counts_not, words) in [
         (&["scale"][..], is_global && service.scale.is_some(), for_each_node),
         (&["deploy", "replicas"], is_global && deploy.replicas.is_some(), for_each_node),
+        (
+            &["deploy", "placement", "max_replicas_per_node"],
+            is_global && deploy.placement.max_replicas_per_node.is_some(),
+            for_each_node,
+        ),
+        (
+            &["deploy", "placement", "preferences"],
+            !deploy.placement.preferences.iter().all(spreads),
+            "tasks are spread over node.id, node.hostname, node.labels.NAME or engine.labels.NAME: others are left out",
+        ),
         (
             &["restart"],
             service.restart.is_some() && deploy.restart_policy.is_some(),
@@ -398,8 +418,8 @@ fn placement(project: &Project, key: &str, service: &Service, asked: &model::Pla
     };
     Ok(Placement {
         constraints: Some(constraints),
-        preferences: Some(asked.preferences.iter().map(spread).collect()),
-        max_replicas: asked.max_replicas_per_node,
+        preferences: Some(asked.preferences.iter().filter(|preference| spreads(preference)).map(spread).collect()),
+        max_replicas: asked.max_replicas_per_node.filter(|_| !is_global(service)),
         platforms: None,
     })
 }
@@ -629,5 +649,15 @@ mod tests {
             let names = spec.task_template.networks.unwrap().remove(0).aliases.unwrap();
             assert_eq!((names, warnings.len()), (vec!["web".to_owned(), "site".to_owned()], 1));
         }
+    }
+
+    #[test]
+    fn what_places_no_task_is_left_out() {
+        let keys = "deploy: {placement: {preferences: [{spread: node.role}, {spread: node.labels.zone}]}}";
+        let (spec, warnings) = asked(keys).unwrap();
+        let zone = json!([{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]);
+        assert_eq!((&spec["TaskTemplate"]["Placement"]["Preferences"], warnings.len()), (&zone, 1));
+        let (spec, warnings) = asked("deploy: {mode: global, placement: {max_replicas_per_node: 1}}").unwrap();
+        assert_eq!((&spec["TaskTemplate"]["Placement"]["MaxReplicas"], warnings.len()), (&Value::Null, 1));
     }
 }

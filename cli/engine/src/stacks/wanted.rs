@@ -79,7 +79,11 @@ fn blobs(project: &Project, wanted: &mut Wanted) -> Result<()> {
                 let words = "there are no drivers for it here: name a file";
                 return Err(refused(project.refused(&[section, key, field], words)));
             }
+            let services = project.services.values();
+            let mut files = services.flat_map(|it| if kind == BlobKind::Secret { &it.secrets } else { &it.configs });
+            let is_used = files.any(|file| file.source == *key);
             match contents.remove(key) {
+                None if !is_used => {}
                 None => wanted.external_blobs.push((kind, blob.name.clone())),
                 Some(data) => wanted.blobs.push((
                     kind,
@@ -123,5 +127,12 @@ mod tests {
             Ok((format!("{wanted:?}"), warnings))
         };
         assert_eq!(dropped(asked), [""; 0]);
+    }
+
+    #[test]
+    fn what_is_external_need_not_be_there_for_nobody() {
+        let text = "services:\n  web: {image: a, secrets: [word]}\nconfigs:\n  word: {external: true}\n\
+                    secrets:\n  word: {external: true}\n  old: {external: true}\n";
+        assert_eq!(wanted(&project(text)).unwrap().external_blobs, [(BlobKind::Secret, "word".to_owned())]);
     }
 }
