@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use super::slots::{Slot, may_still_run};
 use super::{Context, restart};
 use crate::model::{
-    Dependency, DependencyCondition, Mode, Node, Place, Service, Task, TaskState, UpdateStatus, constraints,
+    Dependency, DependencyCondition, Mode, Node, Place, RestartCondition, Service, Task, TaskState, UpdateStatus,
+    constraints,
 };
 
 /// How every reason begins.
@@ -90,8 +91,14 @@ fn is_there(context: &Context<'_>, service: &Service, condition: DependencyCondi
         return false;
     }
     let is_done = condition == DependencyCondition::Completed;
+    let live = context.view.tasks_of_service(&service.id).filter(|task| task.state() <= TaskState::Running);
+    let followed: BTreeSet<Place> = live.map(|task| task.place()).collect();
+    let has_one_try = service.spec.task.restart.is_some_and(|policy| policy.condition == RestartCondition::None);
+    let has_run = |task: &Task| task.state() == TaskState::Complete || has_one_try && task.state() == TaskState::Failed;
     let counts = |task: &Task| match condition {
         _ if task.has_completed() => true,
+        // What runs once would never be seen starting again.
+        DependencyCondition::Started if has_run(task) => !followed.contains(&task.place()),
         DependencyCondition::Started => task.is_up() || task.is_wanted() && task.is_starting_up(),
         DependencyCondition::Healthy => task.is_up(),
         DependencyCondition::Completed => false,

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::model::{
-    Dependency, DependencyCondition, Mode, ReplicatedJob, ServiceSpec, TaskState, UpdateConfig, UpdateOrder,
+    Dependency, DependencyCondition, Mode, ReplicatedJob, RestartCondition, ServiceSpec, TaskState, UpdateConfig,
+    UpdateOrder,
 };
 
 pub(super) fn after(mut spec: ServiceSpec, service: &str, condition: DependencyCondition) -> ServiceSpec {
@@ -148,4 +149,22 @@ fn a_rollback_says_what_it_waits_for() {
     world.add_service("db", replicated(1, "db")).unwrap();
     world.ticks(40);
     assert_eq!(message(&world), "rollback completed");
+}
+
+/// So stacks have their migrations: a service whose task is not restarted.
+#[test]
+fn what_has_run_once_and_ended_has_started() {
+    for exit_code in [0, 1] {
+        let mut world = World::new(1, 0);
+        let mut once = replicated(1, "work");
+        once.task.restart.get_or_insert_default().condition = RestartCondition::None;
+        world.add_service("once", once).unwrap();
+        world.ticks(8);
+        let task = world.up("once")[0].id.clone();
+        world.machines["node0"].with(&task, |container| (container.running, container.exit_code) = (false, exit_code));
+        world.ticks(8);
+        world.add_service("web", after(replicated(1, "x"), "once", DependencyCondition::Started)).unwrap();
+        world.ticks(8);
+        assert_eq!((world.up("once").len(), world.up("web").len()), (0, 1), "{exit_code}");
+    }
 }
