@@ -11,10 +11,11 @@
 
 use std::fs::{DirBuilder, File};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns};
@@ -599,16 +600,26 @@ fn place_file(root: &Root, file: &FileBind) -> Result<()> {
 
 /// Adds flags to a bind mount, keeping those it has; with `recursive`, to all mounts below, too.
 pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
-    let mut paths = vec![path.to_owned()];
-    if recursive {
-        paths.extend(mounts_below(path));
+    if recursive && add == MsFlags::MS_RDONLY && make_all_read_only(path).is_ok() {
+        return Ok(());
     }
-    for path in paths {
-        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | present_flags(&path);
-        mount(None::<&str>, path.as_str(), None::<&str>, flags, None::<&str>)
-            .map_err(mount_error("bind (changing its flags)", &path))?;
+    let below = if recursive { mounts_below(path) } else { Vec::new() };
+    let has_cover = |each: &str| below.iter().any(|other| other != each && Path::new(each).starts_with(other));
+    for each in std::iter::once(path).chain(below.iter().map(String::as_str)) {
+        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | present_flags(each);
+        match mount(None::<&str>, each, None::<&str>, flags, None::<&str>) {
+            // Another mount covers it: nobody gets there who could not change its flags himself.
+            Err(Errno::ENOENT | Errno::EINVAL) if has_cover(each) => {}
+            changed => changed.map_err(mount_error("bind (changing its flags)", each))?,
+        }
     }
     Ok(())
+}
+
+/// At one go, from Linux 5.12 on: also mounts that others cover, and without a question to their servers.
+fn make_all_read_only(path: &str) -> io::Result<()> {
+    let top = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    sys::trees::change(top.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)
 }
 
 /// A remount would otherwise clear what the source's file system was mounted with.
@@ -715,5 +726,25 @@ mod tests {
             assert!(can_be_covered(Path::new(good), "/data"), "{good}");
         }
         assert!(can_be_covered(Path::new("/dev"), "//dev/"));
+    }
+
+    /// Who is given all of the host to read, as its monitors are, gets these, too.
+    #[test]
+    fn mounts_that_no_path_leads_to_keep_nothing_from_being_read_only() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = directory.path().canonicalize().unwrap();
+        let apart = std::thread::spawn(move || {
+            set_apart().unwrap();
+            for place in [top.clone(), top.join("a/covered"), top.join("a")] {
+                std::fs::create_dir_all(&place).unwrap();
+                mount(Some("tmpfs"), &place, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+            }
+            // The second goes mount by mount, as everything does on older kernels.
+            for (add, seen) in [(MsFlags::MS_RDONLY, FsFlags::ST_RDONLY), (MsFlags::MS_NOSUID, FsFlags::ST_NOSUID)] {
+                remount(&top.display().to_string(), add, true).unwrap();
+                assert!(statvfs(&top.join("a")).unwrap().flags().contains(seen));
+            }
+        });
+        apart.join().unwrap();
     }
 }
