@@ -43,13 +43,15 @@ pub fn moment(text: &str, now: Timestamp) -> Result<Timestamp> {
 }
 
 /// Seconds as nanoseconds. Clients name the moment of a line that they have by all of its nine digits.
+/// For the whole log, Telegraf and Dozzle name Go's zero time: seconds below 0, from which the fraction counts forwards.
 fn since_1970(text: &str) -> Option<i128> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_number(seconds) || !is_number(fraction) {
+    if !is_number(seconds.strip_prefix('-').unwrap_or(seconds)) || !is_number(fraction) {
         return None;
     }
-    format!("{seconds}{fraction:0<9.9}").parse().ok()
+    let whole = Timestamp::from_second(seconds.parse().ok()?).ok()?;
+    Some(whole.as_nanosecond() + format!("{fraction:0<9.9}").parse::<i128>().ok()?)
 }
 
 #[cfg(test)]
@@ -76,5 +78,13 @@ mod tests {
         assert_eq!(rfc3339(None), "0001-01-01T00:00:00Z");
         assert_eq!(timestamp(0), None);
         assert_eq!(timestamp(1_700_000_000_000_000_000), Some(time));
+    }
+
+    #[test]
+    fn gos_zero_time_is_a_moment() {
+        let read = |text: &str| moment(text, Timestamp::UNIX_EPOCH);
+        assert_eq!(read("-62135596800.000000000").unwrap().to_string(), "0001-01-01T00:00:00Z");
+        assert_eq!(read("-2.75").unwrap().as_millisecond(), -1_250);
+        assert!(["-", "--1", "-999999999999999"].into_iter().all(|text| read(text).is_err()));
     }
 }
