@@ -23,6 +23,8 @@ use crate::model::{
 use crate::store::{View, check_since};
 
 const REPLICAS_MAX: u64 = 100_000;
+/// Less than a limit can be: no kernel is told of it.
+const RESERVED_NANO_CPUS_MIN: i64 = 1_000_000;
 /// An affinity is worth so many tasks at most.
 const AFFINITY_MAX: i64 = 1000;
 /// What the copies of one service's tasks may take of each manager's memory, in bytes.
@@ -286,11 +288,11 @@ fn settle_blobs(view: &View, container: &mut ContainerSpec) -> Result<(), Error>
 
 fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     let refused = |error: limits::LimitError| invalid(error.to_string());
-    let check_cpus = |resources: &Resources| {
-        if resources.nano_cpus != 0 && resources.nano_cpus < limits::NANO_CPUS_MIN {
+    let check_cpus = |resources: &Resources, least: i64| {
+        if resources.nano_cpus != 0 && resources.nano_cpus < least {
             #[allow(clippy::cast_precision_loss)]
-            let cpus = resources.nano_cpus as f64 / 1e9;
-            return Err(invalid(format!("invalid cpu value {cpus}: Must be at least 0.01")));
+            let (cpus, least) = (resources.nano_cpus as f64 / 1e9, least as f64 / 1e9);
+            return Err(invalid(format!("invalid cpu value {cpus}: Must be at least {least}")));
         }
         Ok(())
     };
@@ -303,8 +305,8 @@ fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     if let Some((kind, count)) = requirements.reservations.generic.iter().find(|(_, count)| **count < 1) {
         return Err(invalid(format!("invalid generic resource {kind}={count}: the number must be at least 1")));
     }
-    check_cpus(&requirements.limits)?;
-    check_cpus(&requirements.reservations)?;
+    check_cpus(&requirements.limits, limits::NANO_CPUS_MIN)?;
+    check_cpus(&requirements.reservations, RESERVED_NANO_CPUS_MIN)?;
     let (memory, reserved) = (requirements.limits.memory_bytes, requirements.reservations.memory_bytes);
     limits::check_memory(Some(memory)).map_err(refused)?;
     limits::check_reservation(Some(memory), Some(reserved)).map_err(refused)?;
@@ -781,5 +783,16 @@ mod tests {
         };
         assert!(sized(10_000, None) && sized(1, Some(10_000)));
         assert!(!sized(100_000, None) && !sized(1, Some(100_000)));
+    }
+
+    #[test]
+    fn a_thousandth_of_a_processor_can_be_reserved() {
+        let reserve = |nano_cpus: i64| {
+            let mut spec = spec("web", vec![]);
+            spec.task.resources.reservations.nano_cpus = nano_cpus;
+            check(&View::default(), spec)
+        };
+        assert_eq!(reserve(1_000_000), Ok(()));
+        assert_eq!(reserve(100_000), Err("invalid cpu value 0.0001: Must be at least 0.001".into()));
     }
 }
