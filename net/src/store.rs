@@ -114,6 +114,9 @@ pub struct NetworkDefinition {
     /// No way out, and none in.
     #[serde(default)]
     pub internal: bool,
+    /// Its maker has called it attachable, as every network of a machine is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub attachable: bool,
     /// Whether its containers reach each other.
     #[serde(default = "yes")]
     pub icc: bool,
@@ -193,6 +196,8 @@ pub struct NetworkSpec {
     pub ipv6_only: bool,
     /// No way out, and none in.
     pub internal: bool,
+    /// Its maker has called it attachable, as every network of a machine is.
+    pub attachable: bool,
     /// Labels.
     pub labels: BTreeMap<String, String>,
     /// Driver options, docker's names: `com.docker.network.…`; without a bridge `parent`, `macvlan_mode` and `ipvlan_mode`.
@@ -444,6 +449,7 @@ fn define(
         config_from: spec.config_from.clone(),
         is_swarms: spec.swarm_id.is_some(),
         internal: spec.internal,
+        attachable: spec.attachable,
         icc: options::is_on(spec, options::ICC),
         masquerade: options::is_on(spec, options::MASQUERADE),
         mtu: options::mtu(spec)?.or(parent_mtu),
@@ -628,6 +634,7 @@ fn blank(name: &str, driver: NetworkDriver) -> Result<NetworkDefinition> {
         config_from: None,
         is_swarms: false,
         internal: false,
+        attachable: false,
         icc: true,
         masquerade: true,
         mtu: None,

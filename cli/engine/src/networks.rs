@@ -394,6 +394,7 @@ fn of_machine(request: &CreateRequest, driver: &str) -> Result<NetworkSpec> {
         ipv6,
         ipv6_only: request.enable_ipv4 == Some(false),
         internal: request.internal,
+        attachable: request.attachable,
         labels: request.labels.clone().unwrap_or_default(),
         options: request.options.clone().unwrap_or_default(),
     })

@@ -53,6 +53,7 @@ pub(super) fn local(name: &str, subnet: &str) -> NetworkDefinition {
         config_from: None,
         is_swarms: false,
         internal: false,
+        attachable: false,
         icc: name != names::GATEWAY_BRIDGE,
         masquerade: true,
         mtu: None,

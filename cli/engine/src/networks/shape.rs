@@ -54,6 +54,7 @@ pub(super) fn of_definition(definition: &NetworkDefinition) -> Network {
         scope: if definition.is_swarms { "swarm" } else { "local" }.to_owned(),
         driver: definition.driver.name().to_owned(),
         internal: definition.internal,
+        attachable: definition.attachable,
         config_only: definition.config_only,
         config_from: ConfigReference { network: definition.config_from.clone().unwrap_or_default() },
         // Clients expect the key in a list, too, where docker names nobody.
