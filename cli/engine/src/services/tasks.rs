@@ -115,6 +115,10 @@ impl Swarm {
         let mut tasks = self.client().list_tasks(asked).await?.tasks;
         if only_current {
             tasks = self.current(tasks, services).await?;
+            // Docker's client counts the slots of a job from 0, and would wait for that one for ever.
+            for task in tasks.iter_mut().filter(|task| task.job_iteration.is_some()) {
+                task.slot = task.slot.saturating_sub(1);
+            }
         }
         // Their names are in the tasks.
         let listed = request.listed(&tasks, &Names::default());
@@ -134,8 +138,11 @@ impl Swarm {
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes.into_iter();
         let nodes: BTreeMap<String, model::Node> = nodes.map(|node| (node.id.clone(), node.into())).collect();
         let is_current = |task: &api::Task| {
-            let service = services.get(&task.service_id);
-            service.is_some_and(|service| !is_dirty(service, &task.clone().into(), nodes.get(&task.node_id)))
+            let Some(service) = services.get(&task.service_id) else { return false };
+            let node = nodes.get(&task.node_id);
+            // Docker's client would wait for a node that is drained or down, after a change that replaces no task.
+            let is_away = service.spec.mode == model::Mode::Global && node.is_some_and(|node| !node.may_keep_tasks());
+            !is_away && !is_dirty(service, &task.clone().into(), node)
         };
         Ok(tasks.into_iter().filter(is_current).collect())
     }
