@@ -38,9 +38,12 @@ fn the_docker_cli_drives_a_swarm_from_each_node() {
     form(&lab, &apis);
     services(&lab, one, two);
     hosts_network(one);
+    unheeded_settings(one);
+    attachable_bridge(one);
     secrets_and_configs(two);
     drive_swarm(&lab, two);
     stack(&lab, three);
+    beside_a_drained_node(&lab, one);
 
     three.docker(&["swarm", "leave", "--force"]).ok();
     assert_eq!(three.docker(&["info", "-f", "{{.Swarm.LocalNodeState}}"]).ok(), "inactive");
@@ -104,8 +107,8 @@ fn services(lab: &Lab, one: &Api, two: &Api) {
     });
     let asked = ["run", "--rm", "--network", "app", "busybox", "wget", "-q", "-O", "-", "http://web/"];
     assert!(two.docker(&asked).ok().contains("Welcome to nginx!"));
-    one.docker(&["service", "create", "-d", "--name", "job", "--mode", "replicated-job", "busybox", "echo", "done"])
-        .ok();
+    let job = ["service", "create", "--name", "job", "--mode", "replicated-job", "busybox", "echo", "done"];
+    assert!(one.docker(&job).ok().contains("job complete"));
     wait_until(Duration::from_secs(60), "the job to be done", || {
         let said = two.docker(&["service", "logs", "--raw", "job"]);
         (said.stdout == "done\n").then_some(()).ok_or(said.to_string())
@@ -113,6 +116,13 @@ fn services(lab: &Lab, one: &Api, two: &Api) {
     let task = two.docker(&["service", "ps", "-q", "job"]).ok();
     assert_eq!(one.docker(&["service", "logs", "--raw", &task]).ok(), "done");
     one.docker(&["service", "rm", "web", "job"]).ok();
+}
+
+/// Ansible makes a network anew that is not told as it was asked for.
+fn attachable_bridge(api: &Api) {
+    api.docker(&["network", "create", "--attachable", "own"]).ok();
+    assert_eq!(api.docker(&["network", "inspect", "-f", "{{.Attachable}}", "own"]).ok(), "true");
+    api.docker(&["network", "rm", "own"]).ok();
 }
 
 /// The client looks for it among the swarm's.
@@ -123,6 +133,19 @@ fn hosts_network(api: &Api) {
     api.docker(&["service", "update", "-d", "--network-rm", "host", "bare"]).ok();
     assert_eq!(networks(), "null");
     api.docker(&["service", "rm", "bare"]).ok();
+}
+
+/// Files have what docker takes, and does nothing about.
+fn unheeded_settings(api: &Api) {
+    let file = "{version: '3.8', networks: {host: {external: true}}, services: {a: {image: busybox, networks: [host], \
+                deploy: {mode: global, rollback_config: {failure_action: rollback}, placement: \
+                {constraints: [node.id==none], max_replicas_per_node: 1, preferences: [{spread: node.role}]}}}}}";
+    let deploy = "echo \"$1\" | \"$0\" stack deploy -c - idle 2>&1";
+    for words in ["Creating service idle_a", "max_replicas_per_node is left out"] {
+        let said = finish(api.command("sh").args(["-c", deploy, &api.client.display().to_string(), file])).ok();
+        assert!(said.contains(words), "{said}");
+    }
+    api.docker(&["stack", "rm", "idle"]).ok();
 }
 
 fn secrets_and_configs(api: &Api) {
@@ -177,4 +200,14 @@ fn stack(lab: &Lab, api: &Api) {
         let left = api.docker(&["network", "ls", "-q", "--filter", "label=com.docker.stack.namespace=app"]);
         left.stdout.is_empty().then_some(()).ok_or(left.to_string())
     });
+}
+
+/// The client waits for each node of which it is told a task.
+fn beside_a_drained_node(lab: &Lab, api: &Api) {
+    api.docker(&["service", "create", "-d", "--name", "each", "--mode", "global", "nginx"]).ok();
+    wait_running(lab.node(1), "each", 3);
+    change(api, &["node", "update", "--availability", "drain", "node3"]);
+    wait_running(lab.node(1), "each", 2);
+    api.docker(&["service", "update", "--restart-max-attempts", "3", "--update-monitor", "1ms", "each"]).ok();
+    api.docker(&["service", "rm", "each"]).ok();
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use skep_engine::docker::service::{Amounts, CreateResponse, Service, ServiceSpec};
 use skep_engine::networks::is_builtin;
 use skep_engine::services::image::Pinning;
-use skep_engine::services::{ListServices, insert_defaults};
+use skep_engine::services::{ListServices, drop_unheeded, insert_defaults};
 use skep_image::PullOptions;
 
 use super::{Seen, logs};
@@ -88,7 +88,11 @@ async fn create(
     let registries = options(&node, &headers).await?;
     let swarm = node.engine.swarm().await?;
     name_builtin_networks(&node, &mut spec).await;
-    let created = swarm.create_service(&spec, &registries, pinning(version, &registries)).await?;
+    let unheeded = drop_unheeded(&mut spec);
+    let mut created = swarm.create_service(&spec, &registries, pinning(version, &registries)).await?;
+    if !unheeded.is_empty() {
+        created.warnings.get_or_insert_default().extend(unheeded);
+    }
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -159,8 +163,9 @@ async fn update(
         let registries = options(&node, &headers).await?;
         let pinning = Pinning { with_previous_auth, ..pinning(api, &registries) };
         name_builtin_networks(&node, &mut spec).await;
+        let unheeded = drop_unheeded(&mut spec);
         let changed = swarm.update_service(&id, version, &spec, &registries, pinning).await?;
-        warnings = Some(changed.warnings).filter(|warnings| !warnings.is_empty());
+        warnings = Some([changed.warnings, unheeded].concat()).filter(|warnings| !warnings.is_empty());
     }
     Ok(Json(json!({ "Warnings": warnings })))
 }

@@ -1,11 +1,12 @@
-//! What holds where a service says nothing, for who asks to be told.
+//! What holds where a service says nothing, for who asks to be told; and where it says what counts for nothing.
 
 use skep_cluster::api::UpdateConfig;
 use skep_cluster::model::RESTART_DELAY_DEFAULT_NS;
+use skep_cluster::model::constraints::check_spread;
 
 use super::request::PARALLELISM_DEFAULT;
 use super::shape;
-use crate::docker::service::{RestartPolicy, ServiceSpec};
+use crate::docker::service::{RestartPolicy, ServiceSpec, Spread};
 
 /// Writes docker's defaults into a specification that is told.
 pub fn insert_defaults(spec: &mut ServiceSpec) {
@@ -21,6 +22,32 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
         spec.update_config.get_or_insert_with(|| shape::update_config(&config));
         spec.rollback_config.get_or_insert_with(|| shape::update_config(&config));
     }
+}
+
+/// Leaves out of a request what docker's daemon takes, and does nothing about. Returns what its user should know.
+pub fn drop_unheeded(spec: &mut ServiceSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(placement) = &mut spec.task_template.placement {
+        let follows_nodes = spec.mode.global.is_some() || spec.mode.global_job.is_some();
+        if follows_nodes && placement.max_replicas.take().is_some_and(|most| most > 0) {
+            warnings.push("max_replicas_per_node is left out: each node has one task of a global service".to_owned());
+        }
+        let is_unknown = |spread: &&Spread| check_spread(std::slice::from_ref(&spread.spread_descriptor)).is_err();
+        if let Some(preferences) = &mut placement.preferences {
+            preferences.retain(|preference| {
+                let Some(spread) = preference.spread.as_ref().filter(is_unknown) else { return true };
+                warnings.push(format!("tasks cannot be spread over {}: it is left out", spread.spread_descriptor));
+                false
+            });
+        }
+    }
+    if let Some(config) = &mut spec.rollback_config
+        && config.failure_action.as_deref() == Some("rollback")
+    {
+        config.failure_action = Some("pause".to_owned());
+        warnings.push("a rollback that fails is paused, and not rolled back".to_owned());
+    }
+    warnings
 }
 
 #[cfg(test)]

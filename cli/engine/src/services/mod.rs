@@ -37,7 +37,7 @@ use crate::docker::service as docker;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::swarm::{Swarm, unless_missing};
-pub use defaults::insert_defaults;
+pub use defaults::{drop_unheeded, insert_defaults};
 use edit::Edit;
 use image::Pinning;
 pub(crate) use request::{log_driver, log_driver_over};

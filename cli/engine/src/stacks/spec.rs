@@ -4,7 +4,6 @@
 //! something; both by name, with the line.
 
 use skep_cluster::model::PREDEFINED_NETWORKS;
-use skep_cluster::model::constraints::check_spread;
 use skep_compose::model::{self, Condition, FileMount, Port, Service, UpdateConfig as Update};
 use skep_compose::{ImagePolicy, Project, Warning};
 use skep_image::Platform;
@@ -21,6 +20,7 @@ use crate::docker::service::{
     ReplicatedJob, ResourceRequirements, RestartPolicy, ServiceSpec, Spread, TaskSpec, Ulimit, UpdateConfig,
 };
 use crate::error::Result;
+use crate::services::drop_unheeded;
 
 /// Keys without which a service is not what its file says.
 const REFUSED: &[(&str, &str)] = &[
@@ -78,7 +78,7 @@ pub(super) fn service(
         condition: Some(condition(dependency.condition).to_owned()),
     });
     let mode = mode(project, key, service)?;
-    Ok(ServiceSpec {
+    let mut spec = ServiceSpec {
         name: Some(name(key)),
         labels: Some(labelled(&deploy.labels, [namespace, (IMAGE, image.as_str())])),
         task_template: TaskSpec {
@@ -103,7 +103,11 @@ pub(super) fn service(
         }),
         after: Some(after.collect()),
         ..ServiceSpec::default()
-    })
+    };
+    for words in drop_unheeded(&mut spec) {
+        warnings.push(project.warning(&["services", key, "deploy"], words));
+    }
+    Ok(spec)
 }
 
 /// What the image is called: what is only built has the name that `compose build` gives it where nobody names the project.
@@ -111,33 +115,14 @@ pub(super) fn image(project: &Project, key: &str, service: &Service) -> String {
     shared::image(&project.usual_name, key, service)
 }
 
-fn is_global(service: &Service) -> bool {
-    service.deploy.as_ref().and_then(|deploy| deploy.mode.as_ref()).is_some_and(|mode| mode.starts_with("global"))
-}
-
-/// Whether nodes have such a value. Docker passes over other preferences.
-fn spreads(preference: &model::Preference) -> bool {
-    check_spread(std::slice::from_ref(&preference.spread)).is_ok()
-}
-
 /// Warns of what does not count beside what `deploy` says.
 fn check_deploy(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     let Some(deploy) = &service.deploy else { return };
-    let is_global = is_global(service);
+    let is_global = deploy.mode.as_ref().is_some_and(|mode| mode.starts_with("global"));
     let for_each_node = "it is left out: each node has one task of a global service";
     for (path, counts_not, words) in [
         (&["scale"][..], is_global && service.scale.is_some(), for_each_node),
         (&["deploy", "replicas"], is_global && deploy.replicas.is_some(), for_each_node),
-        (
-            &["deploy", "placement", "max_replicas_per_node"],
-            is_global && deploy.placement.max_replicas_per_node.is_some(),
-            for_each_node,
-        ),
-        (
-            &["deploy", "placement", "preferences"],
-            !deploy.placement.preferences.iter().all(spreads),
-            "tasks are spread over node.id, node.hostname, node.labels.NAME or engine.labels.NAME: others are left out",
-        ),
         (
             &["restart"],
             service.restart.is_some() && deploy.restart_policy.is_some(),
@@ -418,8 +403,8 @@ fn placement(project: &Project, key: &str, service: &Service, asked: &model::Pla
     };
     Ok(Placement {
         constraints: Some(constraints),
-        preferences: Some(asked.preferences.iter().filter(|preference| spreads(preference)).map(spread).collect()),
-        max_replicas: asked.max_replicas_per_node.filter(|_| !is_global(service)),
+        preferences: Some(asked.preferences.iter().map(spread).collect()),
+        max_replicas: asked.max_replicas_per_node,
         platforms: None,
     })
 }
@@ -659,5 +644,11 @@ mod tests {
         assert_eq!((&spec["TaskTemplate"]["Placement"]["Preferences"], warnings.len()), (&zone, 1));
         let (spec, warnings) = asked("deploy: {mode: global, placement: {max_replicas_per_node: 1}}").unwrap();
         assert_eq!((&spec["TaskTemplate"]["Placement"]["MaxReplicas"], warnings.len()), (&Value::Null, 1));
+    }
+
+    #[test]
+    fn a_rollback_is_not_rolled_back() {
+        let (spec, warnings) = asked("deploy: {rollback_config: {failure_action: rollback}}").unwrap();
+        assert_eq!((&spec["RollbackConfig"]["FailureAction"], warnings.len()), (&json!("pause"), 1));
     }
 }
