@@ -52,6 +52,7 @@ impl PruneNetworks {
         let (network, none) = (&entry.network, BTreeMap::new());
         !is_builtin(network)
             && !network.config_only
+            && !network.ingress
             && !matches!(network.name.as_str(), "ingress" | skep_net::GATEWAY_BRIDGE)
             && until.is_none_or(|until| entry.created.is_some_and(|created| created < until))
             && self.filters.labels_wanted(network.labels.as_ref().unwrap_or(&none))
@@ -149,5 +150,20 @@ impl Engine {
     fn tell_prune(&self) -> Result<()> {
         self.runtime()?.journal().pruned(Subject::Network, 0);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::docker::network::Network;
+
+    #[test]
+    fn the_network_of_the_mesh_is_not_pruned_whatever_its_name() {
+        let goes = |ingress: bool| {
+            let network = Network { name: "my-ingress".to_owned(), ingress, ..Network::default() };
+            PruneNetworks::default().wants(&Entry { network, created: None }, None)
+        };
+        assert_eq!([true, false].map(goes), [false, true]);
     }
 }
