@@ -734,5 +734,29 @@ fn a_stack_is_removed_without_a_node_that_is_down() {
     lab.node(2).partition().unwrap();
     swarm::wait_status(lab.node(1), "node2", "Down");
     stack.run(&["stack", "rm", "--detach=false", "app"]).ok();
+    wait_unlisted(&stack, "app");
     lab.node(2).heal().unwrap();
+}
+
+fn wait_unlisted(project: &Project<'_>, stack: &str) {
+    wait_until(Duration::from_secs(30), "its tasks to be gone", || {
+        let listed = project.run(&["stack", "ps", stack]);
+        listed.stderr.contains("nothing found in stack").then_some(()).ok_or(listed.to_string())
+    });
+}
+
+#[test]
+fn tasks_of_a_removed_stack_are_listed_until_they_have_ended() {
+    let lab = Lab::new(1).unwrap();
+    swarm::init(lab.node(1));
+    let slow = "services: {db: {image: busybox, command: sleep 1000, stop_signal: SIGWINCH, stop_grace_period: 5m}}\n";
+    let stack = Project::written(&lab, "slow", slow);
+    stack.run(&["stack", "deploy", "-c", "compose.yaml", "app"]).ok();
+    swarm::wait_running(stack.node, "app_db", 1);
+    let container = stack.run(&["ps", "-q"]).ok();
+    stack.run(&["stack", "rm", "app"]).ok();
+    assert_eq!(stack.run(&["stack", "ps", "--format", "{{.Name}}", "app"]).ok(), "app_db.1");
+    stack.run(&["stack", "ps", "other"]).fails_saying(1, &["nothing found in stack: other"]);
+    stack.run(&["kill", &container]).ok();
+    wait_unlisted(&stack, "app");
 }

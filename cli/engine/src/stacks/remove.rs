@@ -13,8 +13,10 @@ use super::state::belongs;
 use crate::ErrorKind;
 use crate::blobs::{BlobKind, ListBlobs};
 use crate::error::{Error, Result};
+use crate::filters::Filters;
 use crate::networks::ListNetworks;
 use crate::services::ListServices;
+use crate::services::tasks::{ListTasks, ListedTask};
 use crate::swarm::Swarm;
 
 /// How often it is looked whether tasks have ended.
@@ -55,6 +57,17 @@ impl Swarm {
             removed.note(self.engine().remove_network(&network.id).await);
         }
         Ok(removed)
+    }
+
+    /// The tasks that are left of a stack that was removed, but for those on nodes that are down.
+    ///
+    /// # Errors
+    /// As [`Swarm::list_tasks`].
+    pub async fn ending_tasks(&self, stack: &str, mut filters: Filters) -> Result<Vec<ListedTask>> {
+        filters.add("label", format!("{}={stack}", super::NAMESPACE));
+        let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes.into_iter().map(Node::from);
+        let node_ids = nodes.filter(|node| !node.is_down()).map(|node| node.id.to_string()).collect();
+        self.list_tasks(&ListTasks { node_ids, filters, ..ListTasks::default() }).await
     }
 
     /// Waits until no task of services that were removed runs any more, but on nodes that are down.

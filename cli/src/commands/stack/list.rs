@@ -44,7 +44,12 @@ pub(super) fn tasks(node: &Node, args: &Tasks) -> Result<i32> {
         let services = swarm.list_services(&ListServices { filters: stacks::of_stack(&args.stack) }).await?;
         let service_ids: Vec<String> = services.into_iter().map(|service| service.id).collect();
         if service_ids.is_empty() {
-            bail!("nothing found in stack: {}", args.stack);
+            // Scripts wait for this to fail before they touch the volumes of a stack that they have removed.
+            let ending = swarm.ending_tasks(&args.stack, filters).await?;
+            if ending.is_empty() {
+                bail!("nothing found in stack: {}", args.stack);
+            }
+            return Ok(ending);
         }
         Ok(swarm.list_tasks(&ListTasks { service_ids, filters, ..ListTasks::default() }).await?)
     })?;
