@@ -1,6 +1,8 @@
 //! Fields and methods. Go looks them up in types; here each `.A.B` of a template becomes a call of a function that
 //! knows where it stands, for the library has no methods and no words for a field that is missing.
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use gotmpl::parse::{CommandNode, Expr, ListNode, Node, PipeNode, Pos};
 use gotmpl::{Result, Template, Value as Item};
 
@@ -34,6 +36,8 @@ enum Use {
     Test,
     /// It is an argument.
     Argument,
+    /// It is an argument of `printf`.
+    Format,
 }
 
 /// The lookups of one template.
@@ -102,7 +106,11 @@ impl<'a> Fields<'a> {
     }
 
     fn command(&mut self, command: &mut CommandNode, used: Use) -> std::result::Result<(), String> {
-        let argument = if used == Use::Test { Use::Test } else { Use::Argument };
+        let argument = match command.args.first() {
+            _ if used == Use::Test => Use::Test,
+            Some(Expr::Identifier(_, name)) if name.as_str() == "printf" => Use::Format,
+            _ => Use::Argument,
+        };
         for (index, expression) in command.args.iter_mut().enumerate() {
             if index > 0 {
                 self.expression(expression, argument)?;
@@ -210,7 +218,16 @@ impl Site {
                 self.fail(&format!("{name} is not a method but has arguments"))
             }
             Item::Nil if self.used == Use::Print => Ok(zero::printed(self.path.last().map_or("", String::as_str))),
+            Item::String(text) if self.used == Use::Format && self.path == ["Spec", "Data"] => self.content(&text),
             found => Ok(found),
+        }
+    }
+
+    /// What a config holds: bytes in docker's type, and base64 only in its JSON.
+    fn content(&self, encoded: &str) -> Result<Item> {
+        match BASE64_STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()) {
+            Some(text) => Ok(Item::String(text.into())),
+            None => self.fail("it is no text: json gives it as base64"),
         }
     }
 

@@ -149,3 +149,17 @@ fn says_what_is_wrong() {
     assert!(compile("{{.A", Data::Object).is_err());
     refused("{{nofunction .A}}", &json!({}), "template: :1: function \"nofunction\" not defined");
 }
+
+#[test]
+fn what_a_config_holds_is_bytes_to_printf() {
+    let config = json!({"Spec": {"Name": "conf", "Data": "YT0xCg=="}});
+    check("{{printf \"%s %s\" .Spec.Name .Spec.Data}}", &config, "conf a=1\n");
+    check("{{json .Spec.Data}} {{printf \"%s\" (json .Spec.Data)}}", &config, "\"YT0xCg==\" \"YT0xCg==\"");
+    assert!(render("{{printf \"%s\" .Spec.Data}}", &json!({"Spec": {"Data": "/w=="}})).is_err());
+}
+
+#[test]
+fn an_id_has_the_name_of_dockers_type_too() {
+    check("{{.ID}} {{.Id}} {{truncate .ID 2}}", &json!({"Id": "abc"}), "abc abc ab");
+    assert!(render("{{.ID}}", &json!({"Name": "data"})).is_err());
+}

@@ -66,7 +66,7 @@ const LISTS: [&str; 24] = [
 
 const MAPS: [&str; 3] = ["DriverOpts", "Labels", "Sysctls"];
 
-const STRINGS: [&str; 14] = [
+const STRINGS: [&str; 15] = [
     "AllocationError",
     "Comment",
     "Created",
@@ -77,17 +77,20 @@ const STRINGS: [&str; 14] = [
     "IPRange",
     "IpcMode",
     "Message",
+    "NodeAddr",
     "NodeID",
     "PidMode",
     "StopSignal",
     "User",
 ];
 
-const NUMBERS: [&str; 11] = [
+const NUMBERS: [&str; 13] = [
     "Index",
+    "Managers",
     "MaxReplicas",
     "MemoryBytes",
     "NanoCPUs",
+    "Nodes",
     "OomScoreAdj",
     "Pids",
     "PublishedPort",
@@ -154,8 +157,9 @@ pub(super) fn of(map: &Item, name: &str, printed: bool) -> Option<Item> {
         _ if LISTS.contains(&name) => shown("[]"),
         _ if MAPS.contains(&name) => shown("map[]"),
         _ if POINTERS.contains(&name) => Item::Nil,
-        // The one name that differs between docker's type and its JSON, and that scripts ask for.
+        // The names that differ between docker's type and its JSON, and that scripts ask for.
         "APIVersion" => return map.field("ApiVersion").cloned(),
+        "ID" => return map.field("Id").cloned(),
         _ => return None,
     })
 }
