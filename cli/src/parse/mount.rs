@@ -3,7 +3,7 @@
 use skep_common::human::parse_binary_size;
 use skep_common::mount_point::normalised;
 use skep_engine::containers::mounts::bind_from;
-use skep_engine::mount::{MountSpec, PROPAGATIONS, check};
+use skep_engine::mount::{Kind, MountSpec, PROPAGATIONS, check};
 
 use super::csv;
 
@@ -31,6 +31,9 @@ pub(crate) fn long(text: &str) -> Result<MountSpec, String> {
     }
     if let Some(group) = groups.into_iter().find(|group| *group != mount.kind.name()) {
         return Err(format!("cannot mix '{group}-*' options with mount type '{}'", mount.kind.name()));
+    }
+    if mount.kind == Kind::Bind {
+        mount.source = host_path(&mount.source);
     }
     check(&mount)?;
     Ok(mount)
@@ -116,8 +119,6 @@ pub(crate) fn tmpfs(text: &str) -> Result<MountSpec, String> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use skep_engine::mount::Kind;
-
     use super::*;
     use proptest::prelude::*;
 
@@ -178,6 +179,14 @@ mod tests {
         assert_eq!((mount.kind, mount.source), (Kind::Bind, here.join("data").display().to_string()));
         assert_eq!(short("data:/data").unwrap().kind, Kind::Volume);
         assert_eq!(short("/a:/").unwrap_err(), bind_from("/a:/", str::to_owned).unwrap_err());
+    }
+
+    #[test]
+    fn paths_of_the_long_form_begin_where_the_caller_is() {
+        let here = std::env::current_dir().unwrap();
+        assert_eq!(long("type=bind,src=.,dst=/app").unwrap().source, here.display().to_string());
+        assert_eq!(long("src=./data,dst=/data,type=bind").unwrap().source, here.join("data").display().to_string());
+        assert!(long("src=./data,dst=/data").is_err());
     }
 
     #[test]
