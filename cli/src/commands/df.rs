@@ -20,7 +20,7 @@ pub(super) fn run(node: &Node, args: &Df) -> Result<i32> {
     match (args.verbose, format) {
         (false, _) => summary(&usage).print(format, None)?,
         (true, None) => details(&usage)?,
-        (true, Some(_)) => output::inspect(&[whole(&usage)], format)?,
+        (true, Some(format)) => output::single(whole(&usage), format)?,
     }
     Ok(0)
 }

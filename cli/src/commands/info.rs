@@ -47,13 +47,16 @@ const ORDER_WITHOUT_SWARM: [&str; 4] = ["LocalNodeState", "NodeID", "ControlAvai
 
 /// `info`
 pub(super) fn run(node: &Node, args: &Info) -> Result<i32> {
-    let mut info = node.engine().machine_info()?;
-    if node.engine().is_in_swarm() {
-        info.swarm = context::block_on(async { Ok(node.engine().swarm_info().await) })?;
-    }
+    let (engine, format) = (node.engine(), output::given(args.format.as_deref()));
+    let info = match format {
+        // Scripts ask for whatever docker's daemon says.
+        Some(_) => context::block_on(async { Ok(engine.daemon_info().await?) })?,
+        None if engine.is_in_swarm() => context::block_on(async { Ok(engine.info().await?) })?,
+        None => engine.machine_info()?,
+    };
     let facts = facts(&info)?;
-    match output::given(args.format.as_deref()) {
-        Some(format) => output::inspect(&[facts], Some(format))?,
+    match format {
+        Some(format) => output::single(facts, format)?,
         None => {
             output::print(&page(&facts))?;
             for warning in info.warnings.iter().flatten() {

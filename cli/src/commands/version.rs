@@ -24,7 +24,7 @@ pub(crate) fn short() -> Result<i32> {
 pub(crate) fn run(args: &Version) -> Result<i32> {
     let version = info::version();
     if let Some(format) = output::given(args.format.as_deref()) {
-        output::inspect(&[json!({"Client": version, "Server": version})], Some(format))?;
+        output::single(json!({"Client": version, "Server": version}), format)?;
         return Ok(0);
     }
     output::print(&format!(

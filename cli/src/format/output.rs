@@ -105,11 +105,11 @@ fn cell(row: &Value, field: &str) -> String {
     }
 }
 
-/// Prints the objects of an `inspect`: an indented array, or one line each.
+/// Prints the objects of an `inspect`: an array, or by a template one line each.
 pub(crate) fn inspect(objects: &[Value], format: Option<&str>) -> Result<()> {
     let text = match given(format) {
         None => format!("{}\n", indented(&Value::Array(objects.to_vec()))?),
-        Some("json") => objects.iter().map(|object| format!("{object}\n")).collect(),
+        Some("json") => format!("{}\n", Value::Array(objects.to_vec())),
         Some(format) => {
             let template = template::compile(format, Data::Object).map_err(|error| anyhow!(error))?;
             let mut text = String::new();
@@ -121,6 +121,11 @@ pub(crate) fn inspect(objects: &[Value], format: Option<&str>) -> Result<()> {
         }
     };
     print(&text)
+}
+
+/// Prints what there is only one of: as JSON it is in no array.
+pub(crate) fn single(object: Value, format: &str) -> Result<()> {
+    if format == "json" { line(object) } else { inspect(&[object], Some(format)) }
 }
 
 /// JSON with docker's four spaces.

@@ -38,9 +38,14 @@ fn a_program_of_its_own_runs_containers_and_services() {
     assert!(!said.contains("service "), "there is no swarm: {said}");
     assert_eq!(node.skep(&["ps", "-aq"]).ok(), "", "it removes its container");
 
+    let info = |format: &str| node.skep(&["info", "-f", format]).ok();
+    assert_eq!(info("{{eq .DockerRootDir .RootDir}} [{{.Swarm.NodeAddr}}] {{.Swarm.Managers}}"), "true [] 0");
     node.skep(&["swarm", "init", "--advertise-addr", &node.address.to_string()]).ok();
+    assert_eq!(info("{{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}"), "5");
     let said = run(node, "busybox").ok();
     let id = said.lines().find_map(|line| line.strip_prefix("service ")).unwrap();
     assert_eq!(node.skep(&["service", "inspect", "-f", "{{.ID}}", "example"]).ok(), id);
+    assert!(node.skep(&["service", "inspect", "-f", "json", "example"]).ok().starts_with("[{"));
+    assert!(node.skep(&["info", "-f", "json"]).ok().starts_with('{'));
     swarm::wait_running(node, "example", 1);
 }

@@ -119,6 +119,7 @@ fn who_collects_traces_is_told_how_a_service_starts() {
     node.skep(&["service", "create", "-d", "--name", "web", "busybox", "sleep", "1000"]).ok();
     wait_running(node, "web", 1);
     let task = node.skep(&["service", "ps", "-q", "--no-trunc", "web"]).ok();
+    assert_eq!(node.skep(&["service", "ps", "-q", "-f", "node=self", "web"]).ok(), task);
     let mut told = String::new();
     wait_until(Duration::from_secs(60), "the traces", || {
         told.extend(requests.try_iter());

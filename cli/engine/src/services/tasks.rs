@@ -168,6 +168,11 @@ impl Swarm {
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotAManager`].
     pub async fn list_tasks(&self, request: &ListTasks) -> Result<Vec<ListedTask>> {
         request.check()?;
+        let mut request = request.clone();
+        let named = request.filters.take("node");
+        for node in self.node_refs(&named).await? {
+            request.filters.add("node", node);
+        }
         let asked = ListTasksRequest {
             service_ids: request.service_ids.clone(),
             node_ids: request.node_ids.clone(),

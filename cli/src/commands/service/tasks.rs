@@ -43,7 +43,9 @@ pub(crate) fn run(node: &Node, args: &Tasks) -> Result<i32> {
     if code != 0 && tasks.is_empty() {
         return Ok(code);
     }
-    print(tasks, &args.shown)?;
+    // Scripts make the name of a task's container of its whole id.
+    let no_trunc = args.shown.no_trunc || args.shown.list.quiet;
+    print(tasks, &TaskListFlags { no_trunc, ..args.shown.clone() })?;
     Ok(code)
 }
 
