@@ -13,8 +13,9 @@ const TTL_S: u32 = 5;
 
 /// Largest UDP answer to a client that says nothing about its buffer (RFC 1035, section 4.2.1).
 pub(super) const UDP_PAYLOAD_MIN: u16 = 512;
-/// Largest UDP answer that we send to anyone: no fragments on an overlay.
-const UDP_PAYLOAD_MAX: u16 = 1232;
+/// Largest UDP answer that we send to anyone. It goes over the loopback; HAProxy has room for so much, and takes no addresses from a
+/// truncated one.
+const UDP_PAYLOAD_MAX: u16 = 8192;
 
 /// How the message came, which bounds the answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -446,7 +447,7 @@ mod tests {
         let ask = |name: &str, version: u8| {
             let mut message = Message::from_vec(&question(name, RecordType::A)).unwrap();
             let mut edns = Edns::new();
-            edns.set_max_payload(4096).set_version(version);
+            edns.set_max_payload(1232).set_version(version);
             message.set_edns(edns);
             match answer(&message.to_vec().unwrap(), &zones, 0, Transport::Udp) {
                 Outcome::Reply(bytes) => Message::from_vec(&bytes).unwrap(),
@@ -464,6 +465,18 @@ mod tests {
         assert_eq!(later.edns.map(|edns| edns.version()), Some(0));
         let plain = super::tests::ask(&zones, "web.", RecordType::A, 0, Transport::Udp);
         assert!(plain.edns.is_none());
+    }
+
+    #[test]
+    fn who_has_room_gets_all_tasks_in_one_datagram() {
+        let (_directory, zones) = zones(200);
+        let mut message = Message::from_vec(&question("tasks.web.", RecordType::A)).unwrap();
+        let mut edns = Edns::new();
+        edns.set_max_payload(8192);
+        message.set_edns(edns);
+        let Outcome::Reply(bytes) = answer(&message.to_vec().unwrap(), &zones, 0, Transport::Udp) else { panic!() };
+        let all = Message::from_vec(&bytes).unwrap();
+        assert_eq!((all.metadata.truncation, all.answers.len()), (false, 200));
     }
 
     #[test]
