@@ -28,6 +28,8 @@ const PORTS: &str = "ports";
 const ADDRESS_PORTS: &str = "address-ports";
 /// Published, and reached at the containers' own addresses.
 const OPEN: &str = "open";
+/// Where a machine with systemd-resolved asks for names (systemd-resolved.service(8)).
+const STUB_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 
 /// The host's table; none when nothing is on any local network, and there is no overlay here.
 pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
@@ -85,8 +87,10 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
         add_mesh_ports(state, mesh, &mut any, &mut one);
     }
     maps.extend([any, one].into_iter().chain(open_ports(state, networks, family)));
-    let publish = translate(family, mesh.is_some());
-    let mut publish_local = publish.clone();
+    let publish = translate(family, mesh.is_some(), None);
+    // A service has its port before it has a task, and the node has to find the registry for that one's image.
+    let to_stub = || rule([ruleset::destination(STUB_RESOLVER), ruleset::destination_port(53)]);
+    let mut publish_local = translate(family, mesh.is_some(), mesh.is_some_and(|it| it.is_ipv4()).then(to_stub));
     let treatment = match family {
         Family::Ipv4 => state.kernel.ipv4,
         Family::Ipv6 => state.kernel.ipv6,
@@ -121,17 +125,18 @@ fn mesh_entry(state: &State, family: Family) -> Option<IpAddr> {
     }
 }
 
-/// From published ports to containers: those of one address first.
+/// From published ports to containers: those of one address first. The others do not get what is `spared`.
 ///
 /// A packet may meet rules from before a change and maps from after it, and so find no task that is near: the balancer has all
 /// of the mesh's ports behind those, whatever their tasks do.
-fn translate(family: Family, has_mesh: bool) -> Vec<Rule> {
+fn translate(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule> {
     let into = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
     let mut rules = vec![
         rule([ruleset::to_this_machine(false), ruleset::accept()]),
         rule([address, port(ruleset::words(family)), into(ADDRESS_PORTS)]),
     ];
+    rules.extend(spared.map(|spared| rule([spared, ruleset::accept()])));
     rules.extend(has_mesh.then(|| rule([port(0), vec![E::VerdictMap { map: near::NEAR.to_owned() }]])));
     rules.push(rule([port(0), into(PORTS)]));
     rules

@@ -745,3 +745,18 @@ fn a_client_may_use_one_port_at_several_nodes() {
         leave_quietly(&nodes);
     });
 }
+
+/// It has to find the registry before the first task can answer.
+#[test]
+fn a_node_keeps_its_resolver_beside_a_service_at_port_53() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        let (node, stub) = (&nodes[0], Ipv4Addr::new(127, 0, 0, 53));
+        let _resolver = node.run(|_| Server::start_here(stub, 53, "resolved"));
+        let mut wanted = intent(&nodes, node, &[]);
+        wanted.services.change(|it| !it.ports.is_empty(), |it| it.ports[0].published = 53);
+        node.run(|net| net.apply_node(&wanted)).unwrap();
+        assert!(ask_in(&node.path, stub, 53).unwrap().starts_with("resolved"));
+        node.run(Net::teardown_node).unwrap();
+    });
+}
