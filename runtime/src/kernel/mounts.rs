@@ -604,7 +604,11 @@ pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
         return Ok(());
     }
     let below = if recursive { mounts_below(path) } else { Vec::new() };
-    let has_cover = |each: &str| below.iter().any(|other| other != each && Path::new(each).starts_with(other));
+    // What a mount is on is listed before it, and what covers it after it.
+    let has_cover = |each: &str| {
+        let mut later = below.iter().skip_while(|other| *other != each);
+        later.any(|other| other != each && Path::new(each).starts_with(other))
+    };
     for each in std::iter::once(path).chain(below.iter().map(String::as_str)) {
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | present_flags(each);
         match mount(None::<&str>, each, None::<&str>, flags, None::<&str>) {
