@@ -384,7 +384,7 @@ fn within_brackets_and_quotes_lines_begin_anywhere() {
 #[test]
 fn a_mode_may_be_a_number_as_docker_writes_it() {
     let numbers = [("292", 0o444), ("365", 0o555), ("256", 0o400), ("420", 0o644), ("1023", 0o1777)];
-    let octal = [("0365", 0o365), ("0o440", 0o440), ("400", 0o400), ("755", 0o755), ("1777", 0o1777)];
+    let octal = [("0365", 0o365), ("0o440", 0o440), ("400", 0o400), ("460", 0o460), ("755", 0o755), ("1777", 0o1777)];
     for (text, mode) in numbers.into_iter().chain(octal) {
         let keys = format!("configs: [{{source: page, mode: {text}}}]");
         let project = project(&format!("{}configs:\n  page: {{content: a}}\n", web(&keys)));

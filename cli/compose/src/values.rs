@@ -68,7 +68,12 @@ fn file_mode(text: &str) -> Option<u32> {
         let (owner, others) = ((mode >> 6) & 0o7, ((mode >> 3) | mode) & 0o7);
         (owner | others | 0o4) == owner
     };
-    octal.into_iter().chain(text.parse::<u32>().ok()).find(|mode| is_usual(*mode)).or(octal)
+    // An odd octal mode must not turn into one that gives the world more than the group.
+    let is_likely = |mode: &u32| {
+        let (group, world) = ((mode >> 3) & 0o7, mode & 0o7);
+        *mode <= 0o1777 && (group | world) == group && !matches!(group, 2 | 3)
+    };
+    octal.into_iter().chain(text.parse().ok().filter(is_likely)).find(|mode| is_usual(*mode)).or(octal)
 }
 
 impl fmt::Display for Bytes {

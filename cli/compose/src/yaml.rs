@@ -14,8 +14,8 @@ const DEPTH_MAX: usize = 64;
 /// How many values a file may have once its aliases are what they stand for.
 const SIZE_MAX: usize = 1_000_000;
 
-/// How often lines of a file are indented: each time it is read anew.
-const INDENTS_MAX: usize = 1000;
+/// How many bytes are read in all for lines that lack indentation: after each, the file is read anew.
+const REREAD_MAX: usize = 16 << 20;
 
 /// What they are indented by.
 const INDENT: &str = "                ";
@@ -43,7 +43,13 @@ pub(crate) fn read(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
 /// Within brackets and quotes, where it means nothing, docker asks for no indentation. YAML does: lines get what they lack.
 fn indented(text: &str) -> String {
     let mut text = text.to_owned();
-    for _ in 0..INDENTS_MAX {
+    // To the parser a carriage return alone ends a line, too: its numbers would be those of other lines.
+    if text.split('\r').skip(1).any(|rest| !rest.starts_with('\n')) {
+        return text;
+    }
+    let mut read = 0;
+    while read + text.len() <= REREAD_MAX {
+        read += text.len();
         let Some(error) = Parser::new_from_str(&text).find_map(|event| event.err()) else { break };
         let (line, column) = (error.marker().line().saturating_sub(1), error.marker().col());
         let lines = text.split_inclusive('\n');
@@ -57,7 +63,11 @@ fn indented(text: &str) -> String {
             _ => break,
         };
         let indent = |index: usize| if lacking.contains(&index) { INDENT } else { "" };
-        text = lines.enumerate().flat_map(|(index, line)| [indent(index), line]).collect();
+        let longer: String = lines.enumerate().flat_map(|(index, line)| [indent(index), line]).collect();
+        if longer.len() == text.len() {
+            break;
+        }
+        text = longer;
     }
     text
 }
