@@ -264,7 +264,7 @@ pub(crate) fn inside(path: &Path, program: &str, arguments: &[&str]) -> String {
     in_namespace(path, || run(program, arguments)).unwrap()
 }
 
-/// Moves a link of this namespace into another. `ip` takes a process for it.
+/// Moves a link of this namespace into another.
 pub(crate) fn move_link(link: &str, path: &Path) {
     run("ip", &["link", "set", link, "netns", path.to_str().unwrap()]);
 }

@@ -51,7 +51,7 @@ impl Asked {
         Ok(LogOptions {
             follow: self.follow.0,
             since: time(&self.since)?,
-            until: time(&self.until)?,
+            until: time(&self.until)?.filter(|until| until.as_second() != skep_engine::docker::NEVER_SECONDS),
             // What is no number of lines is all of them, as docker has it.
             tail: self.tail.parse().ok(),
             stdout: self.stdout.0,

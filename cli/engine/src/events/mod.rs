@@ -204,7 +204,7 @@ impl ReadEvents {
 
     /// Those events that are asked for.
     fn narrowed(self, all: impl Stream<Item = Result<News>> + Send + 'static) -> Events {
-        let until_ns = self.until.map(|until| i64::try_from(until.as_nanosecond()).unwrap_or(i64::MAX));
+        let until_ns = self.until.map(|until| i64::try_from(until.as_nanosecond().max(0)).unwrap_or(i64::MAX));
         let wants = move |news: &News| match news {
             News::Event(event) => until_ns.is_none_or(|until_ns| event.time_nano <= until_ns) && self.wants(event),
             News::Notice(_) => true,
