@@ -755,7 +755,7 @@ fn a_node_keeps_its_resolver_beside_a_service_at_port_53() {
         let _resolver = node.run(|_| Server::start_here(stub, 53, "resolved"));
         let mut wanted = intent(&nodes, node, &[]);
         wanted.services.change(|it| !it.ports.is_empty(), |it| it.ports[0].published = 53);
-        node.run(|net| net.apply_node(&wanted)).unwrap();
+        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         assert!(ask_in(&node.path, stub, 53).unwrap().starts_with("resolved"));
         node.run(Net::teardown_node).unwrap();
     });
