@@ -60,7 +60,7 @@ pub(super) fn needs(sysctl: &str) -> bool {
 }
 
 /// A leg's addresses, with the lengths of their subnets.
-fn subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
+pub(super) fn subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
     leg.ipv4().map(IpNet::from).into_iter().chain(leg.ipv6.as_ref().map(|ipv6| ipv6.address.into()))
 }
 

@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::IpNet;
+
 use super::{Residents, mesh};
 use crate::intent::{Balance, PublishedPort, ServiceIntent};
 use crate::model::Family;
@@ -93,6 +95,18 @@ fn door(record: &SandboxRecord, port: &PublishedPort, family: Family) -> Option<
     Some((address, target))
 }
 
+/// The subnets of the tasks' own overlays. A client outside who has an address of these would be answered into the overlay: he is
+/// for the balancer, to which there is a way back whoever asks.
+fn overlays(near: &Near<'_>, family: Family) -> BTreeSet<IpNet> {
+    let legs = near.tasks.iter().flat_map(|(on_mesh, record)| {
+        record.sandbox.endpoints.iter().filter(move |leg| leg.overlay && leg.address.addr() != *on_mesh)
+    });
+    legs.flat_map(mesh::subnets)
+        .filter(|subnet| Family::of(subnet.addr()) == family)
+        .map(|subnet| subnet.trunc())
+        .collect()
+}
+
 /// The host's chains for the ports of these services, and the maps that lead to them and on; `mesh` is the balancer. Ports that
 /// are `of_containers` stay theirs.
 pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr, of_containers: &Map) -> (Vec<Map>, Vec<Chain>) {
@@ -116,7 +130,8 @@ pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr, of_contain
         let choose = vec![E::NumberGenerator { modulus, offset: 0 }, E::InMap { map }, E::Dnat { family, port: true }];
         maps[0].elements.push((key, Value::Verdict(Verdict::Jump(name.clone()))));
         maps.push(numbered);
-        chains.push(Chain::plain(name, vec![choose]));
+        let around = |subnet| ruleset::rule([ruleset::source(subnet), ruleset::dnat(mesh, port.published)]);
+        chains.push(Chain::plain(name, overlays(near, family).into_iter().map(around).chain([choose]).collect()));
     }
     (maps, chains)
 }

@@ -760,3 +760,24 @@ fn a_node_keeps_its_resolver_beside_a_service_at_port_53() {
         node.run(Net::teardown_node).unwrap();
     });
 }
+
+/// As a cloud's balancer in 10.0.1.0/24 is, which is the first overlay's subnet, too.
+#[test]
+fn clients_keep_their_addresses_though_an_overlay_of_the_task_has_them_too() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let _servers = serve(&tasks);
+        let node = &nodes[0];
+        run("ip", &["address", "add", "10.10.0.200/32", "dev", "wire"]);
+        run("ip", &["route", "add", &node.address.to_string(), "dev", "wire", "src", "10.10.0.200"]);
+        inside(&node.path, "ip", &["route", "add", "default", "via", "192.0.2.1"]);
+        for serving in [&TASKS[..], &TASKS[..1]] {
+            apply(&nodes, serving);
+            ask_patiently(None, node.address, 8080);
+            for _ in 0..4 {
+                assert_eq!(client(&ask(node.address, 8080).unwrap()), "10.10.0.200");
+            }
+        }
+        leave_quietly(&nodes);
+    });
+}
