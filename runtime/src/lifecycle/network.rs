@@ -48,8 +48,8 @@ impl Joined {
         !self.named.is_empty()
     }
 
-    /// Own addresses, in order, at which others of its networks find it: none on the gateway bridge, nor, where there is
-    /// another, on the network of the routing mesh.
+    /// Own addresses, in order, at which others of its networks find it. A task that is on none but the routing mesh's has
+    /// those at which that reaches it.
     pub(crate) fn addresses(&self, config: &ContainerConfig) -> Vec<IpAddr> {
         self.sandbox.as_ref().map_or_else(Vec::new, |sandbox| own_addresses(sandbox, config))
     }
@@ -289,7 +289,9 @@ fn own_addresses(sandbox: &Sandbox, config: &ContainerConfig) -> Vec<IpAddr> {
     };
     let legs: Vec<&Endpoint> = sandbox.endpoints.iter().filter(|leg| leg.network_name != GATEWAY_BRIDGE).collect();
     let (mesh, own): (Vec<&Endpoint>, Vec<&Endpoint>) = legs.into_iter().partition(|leg| is_mesh(leg));
-    let found = if own.is_empty() { mesh } else { own };
+    // Servers that listen at their host name have to do so where the mesh's clients arrive.
+    let way_out = sandbox.endpoints.iter().find(|leg| leg.default_route).filter(|_| !mesh.is_empty());
+    let found = if own.is_empty() { way_out.map_or(mesh, |leg| vec![leg]) } else { own };
     found.into_iter().flat_map(Endpoint::addresses).collect()
 }
 
@@ -423,7 +425,7 @@ mod tests {
         assert_eq!(own_addresses(&task, &config), [IpAddr::from([10, 0, 1, 5])]);
         assert_eq!(host_gateway(&task), Some(Ipv4Addr::new(10, 0, 3, 1)));
         let only_published = sandbox(vec![ingress, out]);
-        assert_eq!(own_addresses(&only_published, &config), [IpAddr::from([10, 0, 2, 5])]);
+        assert_eq!(own_addresses(&only_published, &config), [IpAddr::from([10, 0, 3, 5])]);
         let two = sandbox(vec![endpoint("n", "near", false, 4), endpoint("h", "home", false, 5)]);
         assert_eq!(host_gateway(&two), Some(Ipv4Addr::new(10, 0, 5, 1)));
         assert_eq!(host_gateway(&sandbox(vec![endpoint("n", "near", false, 4)])), Some(Ipv4Addr::new(10, 0, 4, 1)));

@@ -273,3 +273,16 @@ fn a_name_server_on_an_internal_network_is_asked() {
     assert!(said.stdout.contains("ns.shut"), "{said}");
     node.skep(&["rm", "-f", "ns", "client"]).ok();
 }
+
+/// As the server of Next.js does.
+#[test]
+fn a_task_that_listens_at_its_host_name_is_reached_through_the_mesh() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let server = "exec httpd -f -h /var/www -p $(hostname -i):80";
+    let script = format!("echo by its name >/var/www/index.html; {server}");
+    lab.node(1)
+        .skep(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "busybox", "sh", "-c", &script])
+        .ok();
+    swarm::wait_mesh(&lab, 8080, "by its name");
+}
