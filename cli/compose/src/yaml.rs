@@ -217,3 +217,19 @@ fn mark(tag: Option<&Tag>) -> Mark {
         _ => Mark::None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn indenting_is_bounded() {
+        let indents = |comment: &str| {
+            let text = format!("a:\n  b: \"x\ny\"\n  c: \"x\ny\"\n#{comment}\n");
+            (indented(&text).len() - text.len()) / INDENT.len()
+        };
+        assert_eq!(indents(""), 2);
+        assert_eq!(indents(&"x".repeat(REREAD_MAX / 2)), 1, "so much is read only once");
+        assert_eq!(indents("\r#"), 0, "the parser counts other lines");
+    }
+}

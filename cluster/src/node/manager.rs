@@ -163,9 +163,8 @@ impl Manager {
         }
         let asking = ask_to_join(&self.raft, &self.parts);
         let asked = self.parts.surroundings.clock.limit(self.parts.timing.request(), asking).await;
-        // Who leads was not removed: it has gone on alone, and the answer is from those whom it has left.
         let leads = self.raft.leadership().borrow().leading;
-        if !leads && asked.is_ok_and(|answer| answer.is_err_and(|status| is_removed(&status))) {
+        if asked.is_ok_and(|answer| answer.is_err_and(|status| has_to_begin_anew(&status, leads))) {
             self.membership.send_replace(Membership::Removed);
         }
     }
@@ -263,6 +262,11 @@ async fn tell_trouble(raft: &RaftNode, parts: &Parts, stop: &CancellationToken) 
 
 fn is_removed(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Aborted
+}
+
+/// Who leads was not removed: it has gone on alone, and the answer is from those whom it has left.
+fn has_to_begin_anew(refusal: &tonic::Status, leads: bool) -> bool {
+    !leads && is_removed(refusal)
 }
 
 async fn ask_to_join(raft: &RaftNode, parts: &Parts) -> Result<(), tonic::Status> {
@@ -421,4 +425,17 @@ fn start_brains(
         .add_service(CaServer::new(ca.with_outside(parts.outside.clone())))
         .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())))
         .prepare()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_keeps_its_log_whoever_says_that_it_was_removed() {
+        let removed = tonic::Status::aborted("removed");
+        assert!(!has_to_begin_anew(&removed, true));
+        assert!(has_to_begin_anew(&removed, false));
+        assert!(!has_to_begin_anew(&tonic::Status::unavailable("no leader"), false));
+    }
 }

@@ -141,6 +141,9 @@ mod tests {
         assert_eq!((some.follow, some.stdout, some.tail), (true, false, Some(5)));
         assert_eq!(some.since.unwrap().as_nanosecond(), 7_000_000_001);
         asked("follow=1").read(now).unwrap_err();
+        let until = |text: &str| asked(&format!("stdout=1&until={text}")).read(now).unwrap().until;
+        assert_eq!(until("-62135596800.000000000"), None, "Go's zero time");
+        assert_eq!(until("7.000000001"), some.since);
     }
 
     fn entry() -> LogEntry {
