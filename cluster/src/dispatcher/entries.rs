@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use skep_common::names::short_id;
+use skep_common::template;
 
 use crate::model::{
     Assignment, Assignments, Attachment, EndpointMode, NetworkEndpoint, NetworkId, NetworkService, Node, Service, Task,
@@ -37,31 +38,20 @@ pub(super) fn node_name<'a>(view: &'a View, node: &str) -> Option<&'a str> {
     Some(view.nodes().get(node)?.hostname())
 }
 
-/// A task's host name, as its node makes it of the template. `None` where that does more than name fields.
+/// A task's host name, as its node makes it of the template. `None` where that cannot be expanded.
 fn hostname(view: &View, task: &Task) -> Option<String> {
-    if task.spec.container.hostname.is_empty() {
+    let text = &task.spec.container.hostname;
+    if text.is_empty() {
         // It is called after its container. That is told together with that it serves, and so costs no message.
         let container = task.status.container.as_ref().filter(|_| task.state() == TaskState::Running)?;
         return Some(short_id(&container.container_id).to_owned());
     }
-    let mut parts = task.spec.container.hostname.split("{{");
-    let mut name = parts.next()?.to_owned();
-    for part in parts {
-        let (field, rest) = part.split_once("}}")?;
-        let slot = task.slot.to_string();
-        name.push_str(match field.trim() {
-            ".Service.ID" => task.service_id.as_str(),
-            ".Service.Name" => task.service_annotations.name.as_str(),
-            ".Node.Hostname" => node_name(view, &task.node_id)?,
-            ".Task.ID" => task.id.as_str(),
-            ".Task.Name" => task.name(),
-            ".Task.Slot" if task.slot > 0 => slot.as_str(),
-            ".Task.Slot" | ".Node.ID" => task.node_id.as_str(),
-            _ => return None,
-        });
-        name.push_str(rest);
+    if !text.contains("{{") {
+        return Some(text.clone());
     }
-    Some(name)
+    let node = view.node_of(task)?;
+    let architecture = node.platform().map_or("", |platform| &platform.architecture);
+    template::compile_verbatim(text).ok()?.render(&task.template_facts(node.hostname(), architecture)).ok()
 }
 
 struct Entries<'a> {

@@ -442,6 +442,7 @@ fn a_task_is_found_by_its_host_name() {
         let mut task = Task { slot: 2, ..Task::clone(&view.tasks()["a"]) };
         task.annotations.name = "db.2.a".into();
         task.service_annotations.name = "db".into();
+        task.service_annotations.labels.insert("tier".into(), "Gold".into());
         task.networks[0].aliases = vec!["sql".into()];
         task.spec.container.hostname = hostname.into();
         commit(&mut view, vec![update(task)]);
@@ -460,7 +461,8 @@ fn a_task_is_found_by_its_host_name() {
     assert_eq!(names("primary"), ["db.2.a", "primary"]);
     assert_eq!(names("{{.Service.Name}}-{{ .Task.Slot }}"), ["db.2.a", "db-2"]);
     assert_eq!(names("on-{{.Node.Hostname}}"), ["db.2.a", "on-host1"]);
-    for hostname in ["", "DB", "sql", "{{.Task.Name}}", "{{lower .Service.Name}}"] {
+    assert_eq!(names(r#"{{index .Service.Labels "tier" | lower}}-{{.Task.Slot}}"#), ["db.2.a", "gold-2"]);
+    for hostname in ["", "DB", "sql", "{{.Task.Name}}", "{{lower .Service.Name}}", "{{.Node"] {
         assert_eq!(names(hostname), ["db.2.a"], "{hostname}");
     }
 }

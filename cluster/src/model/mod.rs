@@ -25,6 +25,7 @@ mod resources;
 mod service;
 pub(crate) mod subnet;
 mod task;
+mod template;
 mod tunnel;
 mod update;
 

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use skep_cluster::executor::ExecutorError;
 use skep_cluster::model::{AssignedBlob, BlobKind, BlobReference, Task, blob_references};
 
@@ -16,17 +16,7 @@ pub(super) struct Facts(Value);
 impl Facts {
     /// Of a task on the node with this host name.
     pub(super) fn new(task: &Task, hostname: &str) -> Self {
-        let service = &task.service_annotations;
-        let slot = if task.slot == 0 { task.node_id.to_string() } else { task.slot.to_string() };
-        Self(json!({
-            "Service": {"ID": task.service_id.as_str(), "Name": service.name, "Labels": service.labels},
-            "Node": {
-                "ID": task.node_id.as_str(),
-                "Hostname": hostname,
-                "Platform": {"Architecture": std::env::consts::ARCH, "OS": "linux"},
-            },
-            "Task": {"ID": task.id.as_str(), "Name": format!("{}.{slot}.{}", service.name, task.id), "Slot": slot},
-        }))
+        Self(task.template_facts(hostname, std::env::consts::ARCH))
     }
 
     /// The text with its templates expanded.

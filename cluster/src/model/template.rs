@@ -1,0 +1,22 @@
+//! What a task's templates can name: the same for its node, which expands them, and for the leader, which tells its host name.
+
+use serde_json::{Value, json};
+
+use super::Task;
+
+impl Task {
+    /// What its templates can name on a node with this host name and architecture.
+    pub fn template_facts(&self, hostname: &str, architecture: &str) -> Value {
+        let service = &self.service_annotations;
+        let slot = if self.slot == 0 { self.node_id.to_string() } else { self.slot.to_string() };
+        json!({
+            "Service": {"ID": self.service_id.as_str(), "Name": service.name, "Labels": service.labels},
+            "Node": {
+                "ID": self.node_id.as_str(),
+                "Hostname": hostname,
+                "Platform": {"Architecture": architecture, "OS": "linux"},
+            },
+            "Task": {"ID": self.id.as_str(), "Name": format!("{}.{slot}.{}", service.name, self.id), "Slot": slot},
+        })
+    }
+}
