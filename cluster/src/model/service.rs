@@ -211,6 +211,8 @@ pub struct Service {
     pub rebalance: Option<Rebalance>,
     /// Where the volumes of its slots are, if its tasks are to stay with them: ids of nodes.
     pub volume_nodes: BTreeMap<u64, String>,
+    /// Those slots, the ones that were in use last first; empty while that is the order of their numbers.
+    pub volume_order: Vec<u64>,
 }
 
 impl Service {

@@ -137,6 +137,10 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
         Mode::Replicated(replicas) => replicated::plan(context, service, replicas, slots),
         Mode::ReplicatedJob(_) | Mode::GlobalJob => jobs::plan(context, service, slots),
     };
+    if let Some(changed) = volumes::reordered(service, &plan) {
+        decision.change(store_update(changed));
+        return;
+    }
     let order = order::Order::of(context, service);
     let (mut updates, service_change) = match service.spec.mode.is_job() {
         // A job that was changed starts anew.

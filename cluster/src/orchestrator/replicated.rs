@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::slots::Slot;
-use super::{Context, Plan, set_desired};
+use super::{Context, Plan, set_desired, volumes};
 use crate::api::StoreAction;
 use crate::model::constraints::descriptor;
 use crate::model::{Place, Service, Task, TaskState};
@@ -33,7 +33,8 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, 
         kept = stay;
     }
     let used: BTreeSet<&Place> = kept.iter().map(|s| &s.place).collect();
-    let free = (1..).map(Place::Slot).filter(|place| !used.contains(place));
+    let blank = (1_u64..).filter(|slot| !service.volume_nodes.contains_key(slot));
+    let free = volumes::latest_first(service).chain(blank).map(Place::Slot).filter(|place| !used.contains(place));
     let create = free.take(replicas.saturating_sub(kept.len())).collect();
     Plan { create, stop: removed.iter().flat_map(remove).collect(), kept }
 }

@@ -2,10 +2,12 @@
 //! the service for each slot, where neither a limit of the history nor scaling down to nothing takes it away.
 //! The scheduler sends a slot's next task there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::Context;
+use itertools::Itertools;
+
 use super::slots::Slot;
+use super::{Context, Plan};
 use crate::model::{Phase, Place, Service, Task};
 
 /// The service with the nodes of its volumes, if what it says of them is not what is so. A node that was removed has none.
@@ -30,6 +32,25 @@ pub(super) fn settled(context: &Context<'_>, service: &Service, slots: &[Slot<'_
     volume_nodes.retain(|_, node| is_there(node));
     volume_nodes.extend(found);
     Some(Service { volume_nodes, ..service.clone() })
+}
+
+/// The slots that have volumes, those that were in use last first: what the others have is out of date.
+pub(super) fn latest_first(service: &Service) -> impl Iterator<Item = u64> {
+    let known = &service.volume_nodes;
+    service.volume_order.iter().filter(move |slot| known.contains_key(*slot)).chain(known.keys()).copied().unique()
+}
+
+/// The service with the slots of `plan` ahead of those that are given up, unless it has them there.
+pub(super) fn reordered(service: &Service, plan: &Plan<'_>) -> Option<Service> {
+    let mut volume_order: Vec<u64> = latest_first(service).collect();
+    if !volume_order.is_empty() {
+        let used: BTreeSet<&Place> = plan.kept.iter().map(|slot| &slot.place).chain(&plan.create).collect();
+        volume_order.sort_by_key(|slot| !used.contains(&Place::Slot(*slot)));
+    }
+    if volume_order.is_sorted() {
+        volume_order.clear();
+    }
+    (volume_order != service.volume_order).then(|| Service { volume_order, ..service.clone() })
 }
 
 /// The tasks of a slot that may have written to its volumes, the newest first.

@@ -186,3 +186,22 @@ fn an_update_completes_without_the_slots_whose_volumes_are_away() {
     assert_eq!(world.images("s"), BTreeMap::from([("db2".into(), 1)]));
     assert!(!world.view.services()["s"].phase().is_active());
 }
+
+#[test]
+fn the_slots_that_ran_last_are_the_first_to_return() {
+    let mut world = world_of(3, 3);
+    let home = places(&world);
+    world.set_availability(&home[&2], NodeAvailability::Drain).unwrap();
+    world.ticks(20);
+    let scaled = |world: &mut World, replicas: u64| {
+        world.update_service("s", scale(replicas)).unwrap();
+        world.ticks(12);
+        places(world).into_keys().collect::<Vec<_>>()
+    };
+    assert_eq!(scaled(&mut world, 2), [1, 3]);
+    world.set_availability(&home[&2], NodeAvailability::Active).unwrap();
+    assert!(scaled(&mut world, 0).is_empty());
+    assert_eq!(scaled(&mut world, 2), [1, 3], "what the second has is out of date");
+    scaled(&mut world, 3);
+    assert_eq!(places(&world), home);
+}

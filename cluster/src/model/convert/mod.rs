@@ -77,7 +77,7 @@ mirror! { Endpoint { plain: [], kind: [mode], many: [ports virtual_ips] } }
 mirror! { UpdateStatus { plain: [started_at_ns completed_at_ns message since_version promoted], kind: [state] } }
 mirror! { Schedule { plain: [cron time_zone history], kind: [overlap] } }
 mirror! { Service {
-    plain: [id spec_version previous_spec_version pending_delete allocation_error volume_nodes],
+    plain: [id spec_version previous_spec_version pending_delete allocation_error volume_nodes volume_order],
     part: [meta spec],
     maybe: [previous_spec endpoint update_status job_status autoscale rebalance]
 }}
@@ -350,6 +350,7 @@ mod tests {
             autoscale: Some(api::AutoscaleStatus { replicas: 2, ..Default::default() }),
             rebalance: Some(api::Rebalance { moved: 3, ..Default::default() }),
             volume_nodes: [(1, "n".into())].into(),
+            volume_order: vec![2, 1],
         });
         check::<Node, _>(api::Node {
             id: "n".into(),
