@@ -145,18 +145,10 @@ fn mount_source(root: &Root, wanted: &Mount) -> Result<()> {
     let target = walk_target(root, &wanted.target, missing)?;
     let mut flags = MsFlags::MS_BIND;
     flags.set(MsFlags::MS_REC, *recursive);
-    // The table of mounts knows no names of descriptors. It goes on to list those that get covered, before the new ones.
-    let place = std::fs::read_link(descriptor_path(&target));
-    let place = place.map_err(|source| file_error("resolve", Path::new(&wanted.target), source))?;
-    let reaches_below = wanted.read_only && *recursive && !writable_below;
-    let below = || if reaches_below { mounts_below(&place.to_string_lossy()) } else { Vec::new() };
-    let covered = below().len();
     bind(Path::new(&descriptor_path(&source)), &descriptor_path(&target), flags)?;
     if wanted.read_only {
         let mounted = walk_target(root, &wanted.target, Missing::Fail)?;
-        for path in std::iter::once(descriptor_path(&mounted)).chain(below().into_iter().skip(covered)) {
-            remount(&path, MsFlags::MS_RDONLY, false)?;
-        }
+        remount(&descriptor_path(&mounted), MsFlags::MS_RDONLY, *recursive && !writable_below)?;
     }
     Ok(())
 }
@@ -603,17 +595,21 @@ pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
     if recursive && add == MsFlags::MS_RDONLY && make_all_read_only(path).is_ok() {
         return Ok(());
     }
-    let below = if recursive { mounts_below(path) } else { Vec::new() };
+    // The table of mounts knows no names of descriptors.
+    let top = std::fs::read_link(path).unwrap_or_else(|_| PathBuf::from(path));
+    let mut points = if recursive { mount_points() } else { Vec::new() };
+    points.retain(|point| Path::new(point).starts_with(&top));
     // What a mount is on is listed before it, and what covers it after it.
     let has_cover = |each: &str| {
-        let mut later = below.iter().skip_while(|other| *other != each);
+        let mut later = points.iter().skip_while(|other| *other != each);
         later.any(|other| other != each && Path::new(each).starts_with(other))
     };
-    for each in std::iter::once(path).chain(below.iter().map(String::as_str)) {
+    let below = points.iter().map(String::as_str).filter(|point| Path::new(point) != top.as_path());
+    for each in std::iter::once(path).chain(below) {
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | present_flags(each);
         match mount(None::<&str>, each, None::<&str>, flags, None::<&str>) {
             // Another mount covers it: nobody gets there who could not change its flags himself.
-            Err(Errno::ENOENT | Errno::EINVAL) if has_cover(each) => {}
+            Err(Errno::ENOENT | Errno::ENOTDIR | Errno::EINVAL) if has_cover(each) => {}
             changed => changed.map_err(mount_error("bind (changing its flags)", each))?,
         }
     }
@@ -748,6 +744,38 @@ mod tests {
                 remount(&top.display().to_string(), add, true).unwrap();
                 assert!(statvfs(&top.join("a")).unwrap().flags().contains(seen));
             }
+        });
+        apart.join().unwrap();
+    }
+
+    #[test]
+    fn covered_mounts_keep_nobody_from_the_files_of_a_container_that_does_not_run() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = directory.path().canonicalize().unwrap();
+        let apart = std::thread::spawn(move || {
+            set_apart().unwrap();
+            for place in ["lent/a/covered", "lent/a", "root/host/earlier"].map(|place| top.join(place)) {
+                std::fs::create_dir_all(&place).unwrap();
+                mount(Some("tmpfs"), &place, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+            }
+            let kind = MountKind::Bind {
+                source: top.join("lent"),
+                subpath: String::new(),
+                propagation: Propagation::Rprivate,
+                recursive: true,
+                writable_below: false,
+                nosuid: false,
+                nodev: false,
+                noexec: false,
+                own_ids: false,
+            };
+            let root = Root::open(&top.join("root")).unwrap();
+            mount_source(&root, &Mount { target: "/host".to_owned(), read_only: true, kind }).unwrap();
+            // This goes mount by mount.
+            let mounted = walk_target(&root, "/host", Missing::Fail).unwrap();
+            remount(&descriptor_path(&mounted), MsFlags::MS_NOSUID, true).unwrap();
+            let flags = statvfs(&top.join("root/host/a")).unwrap().flags();
+            assert!(flags.contains(FsFlags::ST_RDONLY | FsFlags::ST_NOSUID));
         });
         apart.join().unwrap();
     }
