@@ -87,6 +87,7 @@ pub use moved::move_links;
 pub use names::{GATEWAY_BRIDGE, mac_of, of_network as name_of_network};
 pub use net::Net;
 pub use netns::in_namespace;
+pub use observe::is_device;
 pub use parent::{Parent, Sharing, Vlan};
 pub use results::{
     Backend, BoundPort, DisplacedPort, Endpoint, EndpointView, Finding, Ipv6Leg, NetworkView, NodeFailure, NodeReport,

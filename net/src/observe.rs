@@ -103,6 +103,11 @@ pub(crate) fn host_link(name: &str) -> Result<Option<KernelLink>> {
     })
 }
 
+/// Whether a link of this thread's namespace is known to be a device: no tunnel, bridge or other that a program has made.
+pub fn is_device(link: &str) -> bool {
+    host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
+}
+
 /// What there is within the scope. What is `known` of namespaces that are the node's alone is taken as it is, but for their
 /// links: there may be thousands of entries, and containers come and go.
 pub(crate) fn observe(linux: &mut Linux, scope: &Scope, desired: &Plan, mut known: Plan) -> Result<Plan> {

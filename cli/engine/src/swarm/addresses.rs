@@ -15,6 +15,8 @@ pub struct InterfaceAddress {
     pub interface: String,
     /// Its address.
     pub address: Ipv4Addr,
+    /// Whether the interface is a device, and no tunnel, bridge or the like.
+    pub is_device: bool,
 }
 
 /// The IPv4 addresses of this machine's (network namespace's) interfaces that are up.
@@ -27,7 +29,9 @@ pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
         let address =
             interface.address.as_ref().and_then(|address| address.as_sockaddr_in()).map(|address| address.ip());
         if let Some(address) = address {
-            found.push(InterfaceAddress { interface: interface.interface_name, address });
+            // `eth0:1` is a label of an address of `eth0`.
+            let is_device = interface.interface_name.split(':').next().is_some_and(skep_net::is_device);
+            found.push(InterfaceAddress { interface: interface.interface_name, address, is_device });
         }
     }
     Ok(found)
@@ -45,7 +49,8 @@ pub fn resolved(text: &str, known: &[InterfaceAddress]) -> Result<String> {
     Ok(if address.port() == 0 { address.ip().to_string() } else { address.to_string() })
 }
 
-fn split(text: &str, port: u16) -> Result<(String, u16)> {
+/// The host and the port of `HOST[:PORT]`.
+pub(super) fn split(text: &str, port: u16) -> Result<(String, u16)> {
     match text.rsplit_once(':') {
         Some((host, text_port)) if !host.contains(':') || host.ends_with(']') => {
             let port = text_port
@@ -86,8 +91,13 @@ pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddr
     if !listen.ip().is_unspecified() {
         return Ok(listen);
     }
-    let outward: Vec<&InterfaceAddress> =
+    let mut outward: Vec<&InterfaceAddress> =
         known.iter().filter(|found| !found.address.is_loopback() && !is_ours(&found.interface)).collect();
+    // As docker: VPNs and the bridges of virtual machines count only where no device has an address.
+    let is_preferred = |found: &&InterfaceAddress| found.is_device && !found.address.is_link_local();
+    if outward.iter().any(is_preferred) {
+        outward.retain(is_preferred);
+    }
     match *outward.as_slice() {
         [one] => Ok(SocketAddr::new(one.address.into(), listen.port())),
         [] => {
@@ -122,6 +132,7 @@ mod tests {
             .map(|(interface, address)| InterfaceAddress {
                 interface: (*interface).to_owned(),
                 address: address.parse().unwrap(),
+                is_device: interface.starts_with("eth"),
             })
             .collect()
     }
@@ -150,5 +161,14 @@ mod tests {
         assert!(advertise(None, ANY, &machine).unwrap_err().to_string().contains("on interface eth0"));
         assert!(advertise(None, ANY, &[]).is_err());
         assert!(with_port("eth0:x", PORT, &machine).is_err());
+    }
+
+    #[test]
+    fn devices_come_before_tunnels_and_bridges() {
+        let machine = known(&[("wg0", "10.8.0.1"), ("eth0", "10.1.0.2"), ("virbr0", "192.168.122.1")]);
+        assert_eq!(advertise(None, ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
+        assert_eq!(advertise(Some("wg0"), ANY, &machine).unwrap().to_string(), "10.8.0.1:2377");
+        assert_eq!(advertise(None, ANY, &machine[..1]).unwrap().to_string(), "10.8.0.1:2377");
+        assert!(advertise(None, ANY, &known(&[("bond0", "10.1.0.2"), ("eth2", "169.254.1.2")])).is_err());
     }
 }

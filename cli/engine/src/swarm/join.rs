@@ -1,6 +1,6 @@
 //! Founding a swarm, joining one, leaving it. An agent is started where none runs.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use skep_cluster::api::{Annotations, ClusterSpec, InitRequest, JoinRequest, LeaveRequest, NodeAvailability, NodeRole};
 
@@ -132,12 +132,12 @@ impl Engine {
         if !request.join_token.starts_with("SWMTKN-1-") {
             return Err(Error::bad_argument("invalid join token: it has to look like SWMTKN-1-…"));
         }
-        let managers: Vec<String> = request.remote_addrs.iter().flatten().map(|manager| remote(manager)).collect();
+        let managers = find_managers(request.remote_addrs.as_deref().unwrap_or_default()).await?;
         let at = addresses_to_join(
             &request.listen_addr,
             given(&request.advertise_addr),
             given(&request.data_path_addr),
-            managers.first().map_or("", String::as_str),
+            managers.iter().find_map(|manager| address_towards(*manager)),
             &addresses::interfaces()?,
         )?;
         self.advertise(&request.advertised)?;
@@ -146,7 +146,7 @@ impl Engine {
             advertise_addr: at.advertise.to_string(),
             data_path_addr: at.data_path,
             token: request.join_token.clone(),
-            remote_addrs: managers,
+            remote_addrs: managers.iter().map(SocketAddr::to_string).collect(),
             availability: availability.into(),
         };
         let agent = Agent::get(self, program).await?;
@@ -231,44 +231,69 @@ fn addresses_to_join(
     listen: &str,
     advertise: Option<&str>,
     data_path: Option<&str>,
-    manager: &str,
+    towards_manager: Option<IpAddr>,
     known: &[InterfaceAddress],
 ) -> Result<Addresses> {
-    let error = match own_addresses(listen, advertise, data_path, known) {
-        Err(error) if advertise.is_none() => error,
-        settled => return settled,
-    };
-    let own = manager.parse::<SocketAddr>().ok().and_then(|manager| {
-        let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
-        // Sends nothing: the kernel chooses the source address.
-        socket.connect(manager).ok()?;
-        socket.local_addr().ok()
-    });
-    match own {
-        Some(own) => own_addresses(listen, Some(&own.ip().to_string()), data_path, known),
-        None => Err(error),
-    }
+    let listens_everywhere = addresses::with_port(listen, addresses::PORT, known)?.ip().is_unspecified();
+    let own = towards_manager.filter(|own| listens_everywhere && !own.is_loopback()).map(|own| own.to_string());
+    own_addresses(listen, advertise.or(own.as_deref()), data_path, known)
 }
 
-/// A manager's address, with the managers' port where it names none.
-fn remote(text: &str) -> String {
-    let has_port = text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if has_port { text.to_owned() } else { format!("{text}:{}", addresses::PORT) }
+/// The IPv4 address from which this machine reaches a manager.
+fn address_towards(manager: SocketAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
+    // Sends nothing: the kernel chooses the source address.
+    socket.connect(manager).ok()?;
+    socket.local_addr().ok().map(|own| own.ip())
+}
+
+/// The addresses of managers that are named as `HOST[:PORT]`, those of IPv4 first. It is enough that one of them is found.
+async fn find_managers(named: &[String]) -> Result<Vec<SocketAddr>> {
+    let (mut found, mut failure) = (Vec::new(), None);
+    for text in named {
+        let (host, port) = addresses::split(text, addresses::PORT)?;
+        let host = host.trim_matches(['[', ']']);
+        match skep_image::addresses_of(host).await {
+            Ok(all) => found.extend(all.into_iter().map(|address| SocketAddr::new(address, port))),
+            Err(reason) => failure = Some(reason),
+        }
+    }
+    found.sort_by_key(SocketAddr::is_ipv6);
+    match failure {
+        Some(reason) if found.is_empty() => Err(Error::bad_argument(format!("cannot find the manager: {reason}"))),
+        _ => Ok(found),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn managers_are_found_by_name_and_the_port_may_be_left_out() {
+        let named = ["10.0.0.1", "[fd00::1]", "manager.localhost:99"].map(str::to_owned);
+        let found = find_managers(&named).await.unwrap_or_default();
+        let found: Vec<String> = found.iter().map(SocketAddr::to_string).collect();
+        assert_eq!(found, ["10.0.0.1:2377", "127.0.0.1:99", "[fd00::1]:2377", "[::1]:99"]);
+    }
+
     #[test]
-    fn the_port_may_be_left_out() {
-        assert_eq!(remote("10.0.0.1"), "10.0.0.1:2377");
-        assert_eq!(remote("10.0.0.1:99"), "10.0.0.1:99");
+    fn who_joins_advertises_the_address_that_leads_to_the_manager() {
+        let known = [InterfaceAddress { interface: "eth0".to_owned(), address: [10, 0, 0, 9].into(), is_device: true }];
+        for (listen, asked, way, advertised) in [
+            (LISTEN_DEFAULT, None, [10_u8, 8, 0, 2], "10.8.0.2:2377"),
+            (LISTEN_DEFAULT, None, [127, 0, 0, 1], "10.0.0.9:2377"),
+            (LISTEN_DEFAULT, Some("eth0"), [10, 8, 0, 2], "10.0.0.9:2377"),
+            ("eth0:99", None, [10, 8, 0, 2], "10.0.0.9:99"),
+        ] {
+            let at = addresses_to_join(listen, asked, None, Some(IpAddr::from(way)), &known);
+            assert_eq!(at.ok().map(|at| at.advertise.to_string()).as_deref(), Some(advertised));
+        }
     }
 
     #[test]
     fn who_goes_on_alone_changes_the_addresses_that_are_named() {
-        let eth1 = InterfaceAddress { interface: "eth1".to_owned(), address: [10, 0, 0, 9].into() };
+        let eth1 = InterfaceAddress { interface: "eth1".to_owned(), address: [10, 0, 0, 9].into(), is_device: true };
         let changed = |listen: &str, advertise: &str| {
             let (listen_addr, advertise_addr) = (listen.to_owned(), advertise.to_owned());
             let request = docker::InitRequest { listen_addr, advertise_addr, ..docker::InitRequest::default() };
