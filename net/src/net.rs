@@ -466,6 +466,7 @@ impl Net {
         }
         plan::sandbox(state, record, &mut desired, &mut scope)?;
         if previous.is_none() {
+            plan::inherit_forwarding(record, &mut desired);
             // There is nothing in a namespace before there is a record.
             scope.remove(&Place::Named(names::sandbox_namespace(&record.intent.id)));
         }

@@ -784,5 +784,9 @@ fn a_machine_forwards_for_its_containers_only() {
         let far = Ipv4Addr::new(198, 51, 100, 9);
         assert_eq!(ask_patiently(Some(&web.namespace), far, 80), "other 198.51.100.1");
         assert!(ask_in(&outside.path, far, 80).is_err());
+        // Unless its owner wants it to.
+        std::fs::remove_file(machine.directory.path().join("run/net/forwarding")).unwrap();
+        machine.net.examine(true).unwrap();
+        assert_eq!(ask_patiently(Some(&outside.path), far, 80), "other 192.0.2.9");
     });
 }

@@ -156,7 +156,6 @@ fn addresses_that_are_nobodys_can_be_used() {
         let router = connect(&machine, 1, &["a", "b"]);
         let (client, server) = (connect(&machine, 2, &["a"]), connect(&machine, 3, &["b"]));
         let _server = Server::start(&server.namespace, 80, "server");
-        inside(&router.namespace, "sysctl", &["-w", "net.ipv4.ip_forward=1"]);
         let [near, far] = [0, 1].map(|leg| router.endpoints[leg].address);
         for (end, over, to) in [(&client, near, far), (&server, far, near)] {
             let (over, to) = (over.addr().to_string(), to.trunc().to_string());

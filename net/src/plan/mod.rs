@@ -19,8 +19,8 @@ pub(crate) use guard::guard;
 pub(crate) use node::{balancer_place, masked_sources, node, overlays};
 pub(crate) use residents::Residents;
 pub(crate) use sandbox::{
-    TRANSPORTS, bridge_name, bridges_in_use, is_announced, leg_mtu, look_into, sandbox, sandbox_firewall,
-    sandbox_firewall_ipv6, transports_set, without_ipv6,
+    TRANSPORTS, bridge_name, bridges_in_use, inherit_forwarding, is_announced, leg_mtu, look_into, sandbox,
+    sandbox_firewall, sandbox_firewall_ipv6, transports_set, without_ipv6,
 };
 pub(crate) use share::Share;
 

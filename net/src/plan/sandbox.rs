@@ -45,6 +45,17 @@ pub(crate) fn sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, sc
     Ok(())
 }
 
+/// Has a new sandbox forward where the host is to, unless it is told otherwise. Under docker it inherits that; here the first
+/// ones are made before the host forwards.
+pub(crate) fn inherit_forwarding(record: &SandboxRecord, plan: &mut Plan) {
+    let host_forwards = plan.places.get(&Place::Host).is_some_and(|host| host.sysctls.contains_key(FORWARDING));
+    let own = &mut plan.space(&Place::Named(names::sandbox_namespace(&record.intent.id))).sysctls;
+    let settings = [FORWARDING, "net/ipv4/conf/all/forwarding", "net/ipv4/conf/default/forwarding"];
+    if host_forwards && !settings.into_iter().any(|name| own.contains_key(name)) {
+        own.insert(FORWARDING.to_owned(), "1".to_owned());
+    }
+}
+
 /// Its legs as they were asked for, and as they are.
 fn legs(record: &SandboxRecord) -> impl Iterator<Item = (&EndpointIntent, &Endpoint)> {
     let legs = &record.sandbox.endpoints;
