@@ -468,10 +468,10 @@ fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str, said: &mut
     let (mut result, mut is_cut) = (None, false);
     // What the firmware says is of interest only if nothing follows it.
     let mut firmware = Vec::new();
-    let mut booted = false;
+    let (mut booted, mut last_line) = (false, Instant::now());
     for line in BufReader::new(console).split(b'\n') {
         let line = String::from_utf8_lossy(&line?).into_owned();
-        let line = line.trim_end();
+        let (line, silence) = (line.trim_end(), std::mem::replace(&mut last_line, Instant::now()).elapsed());
         if let Some(at) = line.find(BOOTED) {
             booted = true;
             said.extend(line.get(at..).map(ToOwned::to_owned));
@@ -481,6 +481,9 @@ fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str, said: &mut
             result = code.trim().parse().ok();
         } else if line == POWER_CUT {
             is_cut = true;
+        } else if line.ends_with("... ok") {
+            // Tests run one after the other, and their harness tells no times on a stable toolchain.
+            said.push(format!("{line} ({} s)", silence.as_secs()));
         } else {
             said.push(line.to_owned());
         }
