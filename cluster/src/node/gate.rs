@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Collected, Full, Limited};
+use prost::Message;
 use skep_common::ErrorKind;
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -22,6 +23,7 @@ use tracing::field::Empty;
 
 use super::admission::{CALLER, Call};
 use super::manager::Parts;
+use crate::api;
 use crate::client;
 use crate::control::REQUEST_METADATA;
 use crate::error::{Error, KIND_METADATA, NO_LEADER, UNTOUCHED_METADATA};
@@ -33,8 +35,10 @@ use crate::traces::TRACED;
 use crate::wire::access::Place;
 use crate::wire::{Complaints, Lane, Peer, Peers, Places};
 
+/// What gRPC puts before a message.
+const PREFIX_BYTES: usize = 5;
 /// The largest request of one message, with what gRPC puts before it.
-const REQUEST_BYTES_MAX: usize = client::REQUEST_BYTES_MAX + 5;
+const REQUEST_BYTES_MAX: usize = client::REQUEST_BYTES_MAX + PREFIX_BYTES;
 /// The largest request of a node without a certificate.
 const ANONYMOUS_BYTES_MAX: usize = 64 << 10;
 /// Requests without a certificate at the same time.
@@ -190,7 +194,7 @@ impl Inner {
     /// unnoticed.
     async fn deliver(&self, request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
         let (mut parts, body) = request.into_parts();
-        let body = self.collect(body, REQUEST_BYTES_MAX).await?;
+        let message = self.collect(body, REQUEST_BYTES_MAX).await?;
         let deadline = self.clock.instant() + self.timing.leader_wait();
         if !call.passed_on {
             let name = HeaderValue::try_from(self.chance.id()).map_err(|error| Status::internal(error.to_string()))?;
@@ -200,11 +204,14 @@ impl Inner {
         let mut touched = false;
         loop {
             let found = self.leader(call.passed_on, deadline).await.map_err(|status| told(status, touched))?;
-            let body = Body::new(Full::new(body.clone()));
+            let body = Body::new(Full::new(message.clone()));
             let answer = match found {
                 // It was sent again since, when another led, and answered perhaps.
                 Leader::Here(_) if self.is_of_another_term(&parts.headers) => {
                     return Err(no_leader().untouched().into());
+                }
+                Leader::Here(_) if asks_for_more(&call.path, &message) => {
+                    return Err(Error::conflict(OLD_LEADER).into());
                 }
                 Leader::Here(routes) => Ok(self.answer(routes, Request::from_parts(parts.clone(), body), call).await?),
                 Leader::There(addr, term) => {
@@ -338,6 +345,37 @@ impl Undelivered {
 /// Calls whose requests go on for as long as the caller likes: the nodes' own, which try again by themselves, and tunnels.
 fn is_streamed(path: &str) -> bool {
     path.starts_with("/skep.v1.Dispatcher/") || path.starts_with("/skep.v1.LogBroker/") || path == OPEN_TUNNEL
+}
+
+/// Whether a user asks for a change with parts of a later release, which would be left out without a word. Who only looks, and
+/// what nodes ask for by themselves, does without such parts.
+fn asks_for_more(path: &str, framed: &Bytes) -> bool {
+    match path.strip_prefix("/skep.v1.Control/").unwrap_or_default() {
+        "CreateBlob" => has_unknown::<api::CreateBlobRequest>(framed),
+        "CreateJoinToken" => has_unknown::<api::CreateJoinTokenRequest>(framed),
+        "CreateNetwork" => has_unknown::<api::CreateNetworkRequest>(framed),
+        "CreateService" => has_unknown::<api::CreateServiceRequest>(framed),
+        "RebalanceService" => has_unknown::<api::RebalanceServiceRequest>(framed),
+        "RemoveBlob" => has_unknown::<api::RemoveBlobRequest>(framed),
+        "RemoveJoinToken" => has_unknown::<api::RemoveJoinTokenRequest>(framed),
+        "RemoveNetwork" => has_unknown::<api::RemoveNetworkRequest>(framed),
+        "RemoveNode" => has_unknown::<api::RemoveNodeRequest>(framed),
+        "RemoveService" => has_unknown::<api::RemoveServiceRequest>(framed),
+        "RollBackBlob" => has_unknown::<api::RollBackBlobRequest>(framed),
+        "TryChanges" => has_unknown::<api::TryChangesRequest>(framed),
+        "UpdateBlob" => has_unknown::<api::UpdateBlobRequest>(framed),
+        "UpdateCluster" => has_unknown::<api::UpdateClusterRequest>(framed),
+        "UpdateNode" => has_unknown::<api::UpdateNodeRequest>(framed),
+        "UpdateService" => has_unknown::<api::UpdateServiceRequest>(framed),
+        _ => false,
+    }
+}
+
+/// Whether a message is shorter when it is read and written again. What is none is refused by the call itself.
+fn has_unknown<M: Message + Default>(framed: &Bytes) -> bool {
+    let message = framed.slice(PREFIX_BYTES.min(framed.len())..);
+    let length = message.len();
+    M::decode(message).is_ok_and(|known| known.encoded_len() < length)
 }
 
 /// By which connection a call is passed on.

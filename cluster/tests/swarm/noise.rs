@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use http_body_util::Full;
+use prost::Message;
 use skep_cluster::api::{CreateNetworkRequest, NetworkSpec};
 use skep_cluster::node::socket_path;
 use skep_cluster::surroundings::Surroundings;
@@ -15,7 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::lab::{LIMIT, TestNode};
+use crate::lab::{LIMIT, TestNode, service};
 use crate::refusals::as_node;
 use crate::spans::Log;
 
@@ -103,4 +104,19 @@ async fn what_is_too_large_is_refused_with_its_limit() {
     let refused = manager.client().await.create_network(CreateNetworkRequest { spec }).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::BadArgument);
     assert!(refused.message().starts_with("cannot create network: what is asked for has 9437"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_with_a_part_of_a_later_release_is_refused_whole() {
+    let manager = TestNode::start("m1");
+    manager.init().await;
+    let channel = as_node(&manager, &manager);
+    // Field 1000, which is 1.
+    let later = [0xc0_u8, 0x3e, 1];
+    let known = service("web", 1).encode_to_vec();
+    let newer = [known.as_slice(), later.as_slice()].concat();
+    // Bytes are encoded as field 1 of a message, where the request has its specification.
+    assert_ne!(send(&channel, "Control/CreateService", framed(&newer.encode_to_vec())).await, Code::Ok);
+    assert_eq!(send(&channel, "Control/CreateService", framed(&known.encode_to_vec())).await, Code::Ok);
+    assert_eq!(send(&channel, "Control/GetCluster", framed(&later)).await, Code::Ok, "who only looks is answered");
 }
