@@ -26,7 +26,10 @@ use crate::model::{
     ServiceSpec, Task,
 };
 use crate::parts;
-use crate::store::{LEVEL, View, create, update};
+use crate::store::{View, create, update};
+
+/// The level of the state from which on managers know a longest delay between restarts.
+const BACK_OFF_SINCE: u32 = 1;
 
 impl ControlService {
     pub(super) async fn create_service(
@@ -44,7 +47,7 @@ impl ControlService {
             let now_ns = self.surroundings.clock.now_ns();
             let login = logins::settle(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
             // Written down, so that it stays what it is for services that an older release made.
-            if self.store.level() == LEVEL {
+            if self.store.level() >= BACK_OFF_SINCE {
                 let restart = wanted.task.restart.get_or_insert_default();
                 restart.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
             }

@@ -35,7 +35,7 @@ use crate::api::{
 use crate::model::{
     Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, TaskId, TaskStatus, is_data_path,
 };
-use crate::store::{LEVEL, Store};
+use crate::store::Store;
 use crate::streams::Streams;
 use crate::surroundings::Surroundings;
 use crate::timing::Timing;
@@ -57,6 +57,8 @@ const ALL_SILENT: &str =
 const RESTARTS: &str = "its agent stops to start again";
 /// Messages on their way to a node; a slower reader holds up only its own stream.
 const STREAM_DEPTH: usize = 4;
+/// The level of the state from which on managers know what nodes report of their networks.
+const REPORTS_SINCE: u32 = 1;
 
 /// The service; cheap to clone.
 #[derive(Clone)]
@@ -270,7 +272,7 @@ impl Shared {
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
         let is_doubted = node.status.state != NodeState::Ready;
         // Before every manager knows such reports, none is stored.
-        let news = network_report.filter(|report| self.store.level() == LEVEL && !node.has_reported(report));
+        let news = network_report.filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_reported(report));
         if !is_doubted && news.is_none() {
             return Ok(());
         }

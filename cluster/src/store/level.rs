@@ -101,7 +101,8 @@ pub(crate) fn left_out(spec: &TaskSpec) -> Vec<Option<String>> {
     let has_options = spec.networks.iter().any(|network| !network.driver_opts.is_empty());
     let options = has_options.then(|| "NetworkAttachmentSpec.driver_opts".to_owned());
     let actions = [create(Task { spec, ..Task::default() })];
-    (0..LEVEL).map(|level| check(level, &actions).err().map(|newer| newer.part).or_else(|| options.clone())).collect()
+    let newer = |level| check(level, &actions).err().map(|newer| newer.part);
+    (0..LEVEL).map(|level| newer(level).or_else(|| options.clone().filter(|_| level == 0))).collect()
 }
 
 /// Whether everybody knows `part`, which has no field of its own by which it could be told, and is there since a level.
