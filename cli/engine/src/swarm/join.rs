@@ -78,7 +78,9 @@ impl Engine {
             return Err(Error::bad_argument(format!("data path port number {port} is not in the range 1024-49151")));
         }
         settings::check(&request.spec)?;
-        if settings::next_root(&request.spec.ca_config).is_some() {
+        // The first root is new, whichever number asks for that.
+        let ca_config = &request.spec.ca_config;
+        if settings::next_root(ca_config, ca_config.force_rotate.unwrap_or_default()).is_some() {
             let words = "a swarm begins with a root certificate of its own: put yours in its place afterwards, with \
                          \"swarm ca --rotate\"";
             return Err(Error::new(ErrorKind::NotSupported, words));
@@ -93,7 +95,7 @@ impl Engine {
             }
         };
         self.advertise(&request.advertised)?;
-        let external_cas = root::authorities(request.spec.ca_config.external_cas.as_deref().unwrap_or_default(), None)?;
+        let external_cas = root::authorities(ca_config.external_cas.as_deref().unwrap_or_default(), None)?;
         let autolock = request.auto_lock_managers || request.spec.encryption_config.auto_lock_managers;
         let log_driver = settings::log_driver(request.spec.task_defaults.log_driver.as_ref())?;
         let mut spec = ClusterSpec { autolock, external_cas, log_driver, ..cluster_spec(&request.spec) };
@@ -194,6 +196,7 @@ fn cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
         max_snapshots: spec.raft.keep_old_snapshots.unwrap_or_default(),
         dispatcher_heartbeat_ns: spec.dispatcher.heartbeat_period.unwrap_or(HEARTBEAT_NS),
         node_cert_expiry_ns: spec.ca_config.node_cert_expiry.unwrap_or(CERTIFICATE_NS),
+        force_rotate: spec.ca_config.force_rotate.unwrap_or_default(),
         autolock: spec.encryption_config.auto_lock_managers,
         ..ClusterSpec::default()
     }

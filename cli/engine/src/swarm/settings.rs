@@ -58,13 +58,14 @@ impl Swarm {
     pub async fn respecify(&self, version: u64, asked: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
         check(asked)?;
         let present = self.cluster().await?.spec.unwrap_or_default();
+        let rotate_root = next_root(&asked.ca_config, present.force_rotate);
         let request = UpdateClusterRequest {
             version,
             spec: Some(spec(present, asked)?),
             rotate_worker_token: rotations.worker_token,
             rotate_manager_token: rotations.manager_token,
             rotate_unlock_key: rotations.unlock_key,
-            rotate_root: next_root(&asked.ca_config),
+            rotate_root,
         };
         let changed = self.client().update_cluster(request).await?.cluster.unwrap_or_default();
         self.follow_lock(&changed).await
@@ -144,6 +145,7 @@ fn spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result<ClusterSpec> 
         max_snapshots: raft.keep_old_snapshots.unwrap_or(present.max_snapshots),
         dispatcher_heartbeat_ns: dispatcher.heartbeat_period.unwrap_or(present.dispatcher_heartbeat_ns),
         node_cert_expiry_ns: ca_config.node_cert_expiry.unwrap_or(present.node_cert_expiry_ns),
+        force_rotate: ca_config.force_rotate.filter(|number| *number != 0).unwrap_or(present.force_rotate),
         autolock: asked.encryption_config.auto_lock_managers,
         external_cas: root::authorities(
             ca_config.external_cas.as_deref().unwrap_or_default(),
@@ -159,11 +161,12 @@ fn spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result<ClusterSpec> 
     Ok(spec)
 }
 
-/// What is to take the root certificate's place, if that is wished for. Nobody is told how often it was: any number is a wish.
-pub(super) fn next_root(asked: &docker::CaConfig) -> Option<RotateRoot> {
+/// What is to take the root certificate's place, if that is wished for. Any number but 0 and the `last` one is a wish.
+pub(super) fn next_root(asked: &docker::CaConfig, last: u64) -> Option<RotateRoot> {
     let pem = |given: &Option<String>| given.clone().unwrap_or_default().into_bytes();
     let next = RotateRoot { cert_pem: pem(&asked.signing_ca_cert), key_pem: pem(&asked.signing_ca_key) };
-    (asked.force_rotate.unwrap_or_default() != 0 || next != RotateRoot::default()).then_some(next)
+    let is_forced = asked.force_rotate.is_some_and(|number| number != 0 && number != last);
+    (is_forced || next != RotateRoot::default()).then_some(next)
 }
 
 fn shape(cluster: Cluster) -> docker::Swarm {
@@ -210,6 +213,7 @@ fn told(spec: ClusterSpec) -> docker::SwarmSpec {
         ca_config: docker::CaConfig {
             node_cert_expiry: Some(spec.node_cert_expiry_ns),
             external_cas: (!authorities.is_empty()).then_some(authorities),
+            force_rotate: (spec.force_rotate != 0).then_some(spec.force_rotate),
             ..docker::CaConfig::default()
         },
         encryption_config: docker::EncryptionConfig { auto_lock_managers: spec.autolock },
@@ -267,7 +271,7 @@ mod tests {
         let told = told(present());
         check(&told).unwrap();
         assert_eq!(spec(present(), &told).unwrap(), present());
-        assert_eq!(next_root(&told.ca_config), None);
+        assert_eq!(next_root(&told.ca_config, 0), None);
     }
 
     #[test]
@@ -296,7 +300,8 @@ mod tests {
 
     #[test]
     fn another_root_is_wished_for_by_a_number_or_by_itself() {
-        let asked = |config: Value| next_root(&read(json!({ "CAConfig": config })).ca_config);
+        let asked = |config: Value| next_root(&read(json!({ "CAConfig": config })).ca_config, 3);
+        assert_eq!(asked(json!({"ForceRotate": 3})), None);
         assert_eq!(asked(json!({"ForceRotate": 1})), Some(RotateRoot::default()));
         assert_eq!(asked(json!({"ForceRotate": 0})), None);
         assert_eq!(asked(json!({"SigningCACert": "pem"})).unwrap().cert_pem, b"pem");
@@ -314,5 +319,12 @@ mod tests {
             let error = check(&read(asked)).unwrap_err().to_string();
             assert!(error.starts_with(words), "{error}");
         }
+    }
+
+    #[test]
+    fn the_number_that_forced_a_rotation_is_told_and_stays() {
+        let forced = spec(present(), &read(json!({"CAConfig": {"ForceRotate": 3}}))).unwrap();
+        let later = spec(forced, &read(json!({"CAConfig": {"ForceRotate": 0}}))).unwrap();
+        assert_eq!(told(later).ca_config.force_rotate, Some(3));
     }
 }
