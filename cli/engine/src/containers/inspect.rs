@@ -403,9 +403,11 @@ fn endpoint() -> EndpointSettings {
     EndpointSettings { gw_priority: Some(0), dns_names: Some(None), ..EndpointSettings::default() }
 }
 
-/// A container's legs, by network.
+/// A container's legs, by network. As by docker, the way out of overlays is not told beside them: clients take every address here
+/// for one at which others reach the container.
 pub(super) fn legs(id: &str, sandbox: &Sandbox) -> impl Iterator<Item = (String, EndpointSettings)> {
-    sandbox.endpoints.iter().map(|leg| {
+    let is_alone = sandbox.endpoints.len() == 1;
+    sandbox.endpoints.iter().filter(move |leg| is_alone || leg.network_name != skep_net::GATEWAY_BRIDGE).map(|leg| {
         let ipv6 = leg.ipv6.as_ref();
         let shown = EndpointSettings {
             mac_address: leg.mac.to_string(),
