@@ -10,6 +10,7 @@ use skep_cluster::api::{
 };
 pub use skep_cluster::model::BlobKind;
 use skep_cluster::model::blob_references;
+use skep_common::names::natural_order;
 
 use crate::docker::blob::{self as docker, ContentVersion, Data};
 use crate::docker::mount::Driver;
@@ -100,7 +101,7 @@ impl Swarm {
         let listed = self.client().list_blobs(ListBlobsRequest { kind: kind.into() }).await?;
         let mut blobs: Vec<docker::Blob> = listed.blobs.iter().map(shape).collect();
         blobs.retain(|blob| request.wants(blob));
-        blobs.sort_by(|a, b| a.name().cmp(b.name()));
+        blobs.sort_by(|a, b| natural_order(a.name(), b.name()));
         Ok(blobs)
     }
 

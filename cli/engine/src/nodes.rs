@@ -7,6 +7,7 @@ use serde_json::Value;
 use skep_cluster::api::{
     GetNodeRequest, ListNodesRequest, Node, NodeRole, NodeSpec, RemoveNodeRequest, RootCa, UpdateNodeRequest,
 };
+use skep_common::names::natural_order;
 
 use crate::ErrorKind;
 use crate::docker::{node as docker, refuse_all, service as docker_service};
@@ -140,7 +141,7 @@ impl Swarm {
         let all = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         let root = self.root().await?;
         let mut nodes: Vec<_> = all.iter().map(|node| shape(node, &root)).filter(|node| request.wants(node)).collect();
-        nodes.sort_by(|a, b| a.hostname().cmp(b.hostname()).then_with(|| a.id.cmp(&b.id)));
+        nodes.sort_by(|a, b| natural_order(a.hostname(), b.hostname()).then_with(|| a.id.cmp(&b.id)));
         Ok(nodes)
     }
 

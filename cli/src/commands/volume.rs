@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use skep_common::names::natural_order;
 use skep_engine::docker::volume::{CreateRequest, Volume};
 use skep_engine::volumes::PruneVolumes;
 
@@ -47,7 +48,8 @@ fn inspect(node: &Node, args: &Inspect) -> Result<i32> {
 }
 
 fn list(node: &Node, args: &ListFlags) -> Result<i32> {
-    let volumes = node.engine().list_volumes(&filter::all(&args.list.filter))?.volumes;
+    let mut volumes = node.engine().list_volumes(&filter::all(&args.list.filter))?.volumes;
+    volumes.sort_by(|a, b| natural_order(&a.name, &b.name));
     let rows = volumes.iter().map(row).collect();
     let list = List {
         columns: &[("DRIVER", "Driver"), ("VOLUME NAME", "Name")],

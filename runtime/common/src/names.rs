@@ -3,6 +3,8 @@
 //! The rules are docker's. The restricted names are safe as file names: they are never empty, `.` or `..`, and hold no
 //! slash.
 
+use std::cmp::Ordering;
+
 /// Longest name that can be a file's with all that is put around it.
 const OBJECT_NAME_LENGTH_MAX: usize = 255;
 /// Longest name of a secret or a config.
@@ -137,6 +139,24 @@ pub fn capability(name: &str) -> String {
     if upper == "ALL" || upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") }
 }
 
+/// Each of them as [`capability`] names it.
+pub fn capabilities(names: &[String]) -> Vec<String> {
+    names.iter().map(|name| capability(name)).collect()
+}
+
+/// The order of names in docker's lists, where numbers count: `node2` comes before `node10`.
+pub fn natural_order(a: &str, b: &str) -> Ordering {
+    runs(a).cmp(runs(b)).then_with(|| a.cmp(b))
+}
+
+/// The numbers of a name and the words between them, each behind its rank: shorter numbers first, words last.
+fn runs(name: &str) -> impl Iterator<Item = (usize, &[u8])> {
+    name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()).map(|run| {
+        let (_, rest) = run.split_at(run.iter().take_while(|byte| **byte == b'0').count());
+        (if run.iter().all(u8::is_ascii_digit) { rest.len() } else { usize::MAX }, rest)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -203,5 +223,11 @@ mod tests {
         for bad in ["", &a[..63], &a.to_uppercase(), &format!("{a}0"), &format!("{}g", &a[..63])] {
             assert!(!is_id(bad) || bad == a, "{bad}");
         }
+    }
+
+    #[test]
+    fn numbers_in_names_count() {
+        let names = ["", "9", "a", "a0", "a02", "a2", "a2b", "a10", "a99999999999999999999999", "a-1", "ab", "b"];
+        assert!(names.is_sorted_by(|a, b| natural_order(a, b).is_lt() && natural_order(b, a).is_gt()));
     }
 }

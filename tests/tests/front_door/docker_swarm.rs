@@ -115,7 +115,28 @@ fn services(lab: &Lab, one: &Api, two: &Api) {
     });
     let task = two.docker(&["service", "ps", "-q", "job"]).ok();
     assert_eq!(one.docker(&["service", "logs", "--raw", &task]).ok(), "done");
+    both_command_lines_agree(lab, one);
     one.docker(&["service", "rm", "web", "job"]).ok();
+}
+
+/// On a swarm with the network `app` and the service `web`, whose tasks have been replaced.
+fn both_command_lines_agree(lab: &Lab, api: &Api) {
+    let node = lab.node(1);
+    for name in ["idle10", "idle2"] {
+        api.docker(&["service", "create", "-d", "--name", name, "--replicas", "0", "busybox"]).ok();
+    }
+    let names = ["service", "ls", "--format", "{{.Name}}"];
+    let defaults = ["service", "inspect", "-f", "{{.Spec.UpdateConfig.Order}}", "idle2"];
+    for words in [&names[..], &defaults[..]] {
+        assert_eq!(node.skep(words).ok(), api.docker(words).ok());
+    }
+    api.docker(&["service", "rm", "idle10", "idle2"]).ok();
+    let tasks = node.skep(&["service", "ps", "--format", "table {{.Name}}", "web"]).ok();
+    assert!(tasks.contains(" \\_ web."), "{tasks}");
+    api.docker(&["run", "-d", "--name", "guest", "--network", "app", "busybox", "sleep", "1000"]).ok();
+    let networks = ["ps", "-f", "name=guest", "--format", "{{.Networks}}"];
+    assert_eq!([node.skep(&networks).ok(), api.docker(&networks).ok()], ["app", "app"]);
+    api.docker(&["rm", "-f", "guest"]).ok();
 }
 
 /// Ansible makes a network anew that is not told as it was asked for.

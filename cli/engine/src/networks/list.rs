@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{Annotations, ListNetworksRequest, Network as SwarmNetwork, NetworkSpec};
+use skep_common::names::natural_order;
 use skep_net::{NetworkDefinition, OverlayIntent};
 
 use super::shape;
@@ -137,7 +138,8 @@ impl Engine {
 }
 
 fn sort(entries: &mut [Entry]) {
-    entries.sort_by(|a, b| a.network.name.cmp(&b.network.name).then_with(|| a.network.id.cmp(&b.network.id)));
+    entries
+        .sort_by(|a, b| natural_order(&a.network.name, &b.network.name).then_with(|| a.network.id.cmp(&b.network.id)));
 }
 
 fn carried(overlay: OverlayIntent) -> SwarmNetwork {

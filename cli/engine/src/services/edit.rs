@@ -11,6 +11,7 @@ use skep_cluster::api::{
     BlobReference, ContainerSpec, GetNetworkRequest, PortConfig, ServiceSpec, TaskSpec, service_spec,
 };
 use skep_common::mount_point::same_place;
+use skep_common::names::capabilities;
 
 use super::{check, privileges, request};
 use crate::containers::config::security_option;
@@ -221,7 +222,12 @@ impl Edit {
             !self.ulimits.removed.contains(&limit.name) && !ulimits.iter().any(|added| added.name == limit.name)
         });
         container.ulimits.extend(ulimits);
-        let (added, dropped) = (request::capabilities(&self.cap_add), request::capabilities(&self.cap_drop));
+        let (added, dropped) = (capabilities(&self.cap_add), capabilities(&self.cap_drop));
+        // Only then, since another spelling alone replaces the tasks.
+        if !added.is_empty() || !dropped.is_empty() {
+            container.cap_add = capabilities(&container.cap_add);
+            container.cap_drop = capabilities(&container.cap_drop);
+        }
         list(&mut container.cap_add, &Change { removed: dropped.clone(), added: added.clone() });
         list(&mut container.cap_drop, &Change { removed: added, added: dropped });
         self.privileges(container)?;
@@ -380,7 +386,7 @@ mod tests {
         let container = ContainerSpec {
             env: vec!["A=1".to_owned(), "B=2".to_owned()],
             hosts: vec!["10.0.0.1 db".to_owned(), "10.0.0.2 db".to_owned()],
-            cap_drop: vec!["CAP_MKNOD".to_owned()],
+            cap_drop: vec!["mknod".to_owned()],
             mounts: vec![mount("/a")],
             ..ContainerSpec::default()
         };

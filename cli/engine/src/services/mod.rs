@@ -29,6 +29,7 @@ use skep_cluster::api::{
     service_spec,
 };
 use skep_cluster::model::{self, UpdateState};
+use skep_common::names::natural_order;
 use skep_image::{PullError, PullOptions};
 use skep_runtime::made_up_name;
 
@@ -202,7 +203,7 @@ impl Swarm {
         let mut services: Vec<docker::Service> =
             all.map(|(service, counts)| shape::service(service, Some(counts.unwrap_or_default()))).collect();
         services.retain(|service| request.wants(service));
-        services.sort_by(|a, b| a.name().cmp(b.name()));
+        services.sort_by(|a, b| natural_order(a.name(), b.name()));
         Ok(services)
     }
 

@@ -49,11 +49,6 @@ fn invalid(what: &str) -> impl FnOnce(&str) -> String {
     move |word| format!("invalid {what}: {word:?}")
 }
 
-/// Capabilities by their full names: so they are shown, added and taken away.
-pub(super) fn capabilities(names: &[String]) -> Vec<String> {
-    names.iter().map(|name| skep_common::names::capability(name)).collect()
-}
-
 /// What is given replaces what is there.
 fn replace<T: Clone>(field: &mut T, given: Option<&T>) {
     if let Some(given) = given {
@@ -461,8 +456,9 @@ fn container(container: &mut ContainerSpec, given: &docker::ContainerSpec) -> Re
     container.stop_grace_period_ns = given.stop_grace_period.or(container.stop_grace_period_ns);
     replace(&mut container.hosts, given.hosts.as_ref());
     replace(&mut container.sysctls, given.sysctls.as_ref());
-    replace(&mut container.cap_add, given.capability_add.as_ref().map(|names| capabilities(names)).as_ref());
-    replace(&mut container.cap_drop, given.capability_drop.as_ref().map(|names| capabilities(names)).as_ref());
+    // As they are spelled: Ansible updates a service until it is told what it has asked for.
+    replace(&mut container.cap_add, given.capability_add.as_ref());
+    replace(&mut container.cap_drop, given.capability_drop.as_ref());
     replace(&mut container.oom_score_adj, given.oom_score_adj.as_ref());
     replace(&mut container.privileged, given.privileged.as_ref());
     replace(&mut container.pid_mode, given.pid_mode.as_ref());

@@ -4,6 +4,7 @@
 //! something; both by name, with the line.
 
 use skep_cluster::model::PREDEFINED_NETWORKS;
+use skep_common::names::capabilities;
 use skep_compose::model::{self, Condition, FileMount, Port, Service, UpdateConfig as Update};
 use skep_compose::{ImagePolicy, Project, Warning};
 use skep_image::Platform;
@@ -222,8 +223,8 @@ fn container(project: &Project, key: &str, service: &Service) -> Result<Containe
         configs: Some(service.configs.iter().map(|file| config(project, file)).collect()),
         isolation: service.isolation.clone(),
         sysctls: Some(service.sysctls.clone()),
-        capability_add: Some(service.cap_add.clone()),
-        capability_drop: Some(service.cap_drop.clone()),
+        capability_add: Some(capabilities(&service.cap_add)),
+        capability_drop: Some(capabilities(&service.cap_drop)),
         ulimits: Some(service.ulimits.iter().map(ulimit).collect()),
         oom_score_adj: service.oom_score_adj.map(i64::from),
         // What docker does not have stays with a service unless it is said; here the file says it.
@@ -512,7 +513,7 @@ mod tests {
         let (spec, warnings) = asked(keys).unwrap();
         let container = &spec["TaskTemplate"]["ContainerSpec"];
         let lists = [&container["CapabilityAdd"], &container["Ulimits"]];
-        assert_eq!(lists, [&json!(["NET_ADMIN"]), &json!([{"Name": "nofile", "Soft": 5, "Hard": 5}])]);
+        assert_eq!(lists, [&json!(["CAP_NET_ADMIN"]), &json!([{"Name": "nofile", "Soft": 5, "Hard": 5}])]);
         assert_eq!((&container["Init"], &container["Sysctls"]), (&json!(true), &json!({"net.core.somaxconn": "5"})));
         assert_eq!(container["Devices"][0]["PathInContainer"], "/dev/f");
         assert_eq!(spec["TaskTemplate"]["Resources"]["Limits"]["MemoryBytes"], 64 << 20);

@@ -2,6 +2,8 @@
 
 use anyhow::Result;
 use serde_json::Value;
+use skep_engine::docker::service::Service;
+use skep_engine::services::insert_defaults;
 
 use super::{get, pretty};
 use crate::args::service::Inspect;
@@ -31,19 +33,22 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
         let pages: Vec<String> = services.iter().map(|service| pretty::page(service, &networks)).collect();
         output::print(&pages.join("\n"))?;
     } else {
-        output::inspect(
-            &services.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?,
-            args.format.as_deref(),
-        )?;
+        output::inspect(&services.into_iter().map(shown).collect::<Result<Vec<_>>>()?, args.format.as_deref())?;
     }
     Ok(code)
+}
+
+/// With the defaults, as docker's client asks for it.
+fn shown(mut service: Service) -> Result<Value> {
+    insert_defaults(&mut service.spec);
+    Ok(serde_json::to_value(service)?)
 }
 
 /// One service, in docker's shape.
 pub(crate) fn object(node: &Node, name: &str) -> Result<Value> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        Ok(serde_json::to_value(get(&swarm, name).await?)?)
+        shown(get(&swarm, name).await?)
     })
 }
 

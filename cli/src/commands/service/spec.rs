@@ -1,6 +1,7 @@
 //! From the flags of `service create` and `service update` to docker's request. Pure but for the files of `--env-file`.
 
 use anyhow::{Result, anyhow, bail};
+use skep_common::names::capabilities;
 use skep_engine::containers::mounts::to_docker;
 use skep_engine::docker::mount::Driver;
 use skep_engine::docker::service::{
@@ -40,8 +41,8 @@ pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
         configs: Some(args.config.clone()),
         sysctls: Some(env::pairs(&args.sysctl)),
         ulimits: Some(args.ulimit.iter().map(ulimit).collect()),
-        capability_add: Some(common_flags.cap_add.clone()),
-        capability_drop: Some(common_flags.cap_drop.clone()),
+        capability_add: Some(capabilities(&common_flags.cap_add)),
+        capability_drop: Some(capabilities(&common_flags.cap_drop)),
         devices: Some(args.device.iter().map(|text| device(text)).collect::<Result<_>>()?),
         security_opt: Some(security_options(&args.security_opt)?),
         ..ContainerSpec::default()

@@ -4,6 +4,7 @@ use anyhow::Result;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_common::duration::{self, SECOND_NS};
+use skep_common::names::natural_order;
 use skep_engine::docker;
 use skep_engine::docker::task::{Task, TaskStatus};
 use skep_engine::services::tasks::{ListTasks, ListedTask};
@@ -60,17 +61,18 @@ pub(crate) fn print(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result
     }
     // Times of the same form and zone are in order as texts, too.
     tasks.sort_by(|a, b| {
-        (&a.service, slot(&a.task), place(&a.task))
-            .cmp(&(&b.service, slot(&b.task), place(&b.task)))
+        natural_order(&a.service, &b.service)
+            .then_with(|| (slot(&a.task), place(&a.task)).cmp(&(slot(&b.task), place(&b.task))))
             .then_with(|| b.task.created_at.cmp(&a.task.created_at))
             .then_with(|| a.task.id.cmp(&b.task.id))
     });
     let now = Timestamp::now();
+    let is_table = output::given(flags.format.as_deref()).is_none_or(|format| format.starts_with("table"));
     let mut before = String::new();
     let mut rows = Vec::new();
     for listed in &tasks {
         let name = listed.task.name_in(&listed.service);
-        let again = name == before && output::given(flags.format.as_deref()).is_none() && !flags.quiet;
+        let again = name == before && is_table && !flags.quiet;
         let label = if again { format!(" \\_ {name}") } else { name.clone() };
         rows.push(row(listed, &label, now, shown.no_trunc));
         before = name;

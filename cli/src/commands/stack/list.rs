@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use serde_json::json;
+use skep_common::names::natural_order;
 use skep_engine::services::ListServices;
 use skep_engine::services::tasks::ListTasks;
 use skep_engine::stacks::{self, NAMESPACE};
@@ -14,7 +15,8 @@ use crate::parse::filter;
 
 /// `stack ls`
 pub(super) fn stacks(node: &Node, args: &Flags) -> Result<i32> {
-    let found = context::block_on_here(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
+    let mut found = context::block_on_here(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
+    found.sort_by(|a, b| natural_order(&a.name, &b.name));
     let row = |stack: &stacks::Stack| json!({ "Name": stack.name, "Services": stack.services.to_string() });
     let rows = found.iter().map(row).collect();
     let list = List { columns: &[("NAME", "Name"), ("SERVICES", "Services")], more: &[], rows };

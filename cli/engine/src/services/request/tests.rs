@@ -281,3 +281,10 @@ fn a_share_is_told_with_the_digits_that_it_was_asked_with() {
     let told = serde_json::to_value(shape::spec(Some(&wanted))).unwrap();
     assert_eq!(told["UpdateConfig"]["MaxFailureRatio"].to_string(), "0.1");
 }
+
+#[test]
+fn capabilities_are_kept_as_they_are_spelled() {
+    let asked = body(json!({"Image": "bb", "CapabilityAdd": ["sys_time"], "CapabilityDrop": ["all"]}));
+    let kept = read(asked).unwrap().task.unwrap().container.unwrap();
+    assert_eq!([kept.cap_add, kept.cap_drop].concat(), ["sys_time", "all"]);
+}
