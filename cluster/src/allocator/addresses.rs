@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ipnet::Ipv4Net;
 
 use crate::model::{IpamConfig, Network, NetworkId, Node, Task, TaskState};
-use crate::store::View;
+use crate::store::{NodeGroup, ServiceGroup, View};
 
 /// The address spaces of the networks that have a subnet. One is read when something is taken from it: a large swarm has
 /// many, and few are asked for anything at a time.
@@ -209,14 +209,14 @@ impl Space {
     fn read(view: &View, network: &Network) -> Option<Self> {
         let parts: Vec<Part> = network.ipam.iter().filter_map(Part::new).collect();
         (!parts.is_empty()).then_some(())?;
-        let bare_nodes = view.nodes().values().filter(|node| node.may_take_tasks()).count();
+        let bare_nodes = view.nodes().size() - view.nodes_in(&NodeGroup::Unavailable).count();
         let mut space = Self { parts, unplaced: 0, bare_nodes };
         for node in view.nodes_of_network(&network.id) {
             space.bare_nodes -= usize::from(node.may_take_tasks());
             let own = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
             own.into_iter().for_each(|attachment| space.mark(&attachment.address, i64::MIN, true));
         }
-        for service in view.services().values() {
+        for service in view.services_in(&ServiceGroup::AddressedOn(network.id.clone())) {
             let own = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
             own.for_each(|vip| space.mark(&vip.address, service.meta.created_at_ns, true));
         }

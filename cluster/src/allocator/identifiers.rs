@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::model::{Network, chosen_vni};
-use crate::store::View;
+use crate::store::{NodeGroup, View};
 
 const VNI_MIN: u32 = 4096;
 const VNI_MAX: u32 = (1 << 24) - 1;
@@ -15,7 +15,8 @@ const FOREIGN_MAX: usize = 8;
 
 /// Those that others have on the nodes.
 pub(super) fn foreign(view: &View) -> BTreeSet<u32> {
-    let told = view.nodes().values().filter_map(|node| node.description.as_ref()).map(|known| &known.taken_vnis);
+    let nodes = view.nodes_in(&NodeGroup::WithForeignVnis);
+    let told = nodes.filter_map(|node| node.description.as_ref()).map(|known| &known.taken_vnis);
     told.filter(|taken| taken.len() <= FOREIGN_MAX).flatten().copied().collect()
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Shared;
 use crate::api::TaskUsage;
 use crate::model::{Load, Mode, NodeId, Service, TaskId};
-use crate::store::{ProposeError, View, update};
+use crate::store::{ProposeError, ServiceGroup, View, update};
 use crate::usage::of_own_tasks;
 
 /// So many heartbeats lie between two looks.
@@ -56,7 +56,7 @@ impl Loads {
 /// The tasks of which a node is to tell what they use.
 pub(super) fn measured(view: &View, node: &NodeId) -> Vec<String> {
     let follows = |id: &str| view.services().get(id).is_some_and(|service| service.spec.autoscale.is_some());
-    if !view.services().values().any(|service| service.spec.autoscale.is_some()) {
+    if view.services_in(&ServiceGroup::Autoscaled).next().is_none() {
         return Vec::new();
     }
     let tasks = view.tasks_of_node(node).filter(|task| task.is_up() && follows(&task.service_id));
@@ -97,7 +97,7 @@ fn changes(view: &View, usages: &BTreeMap<TaskId, TaskUsage>, now_ns: i64) -> Ve
         let status = service.follow(replicas, Load::average(&loads)?, loads.len() as u64, now_ns)?;
         Some(Service { autoscale: Some(status), ..service.clone() })
     };
-    let services = view.services().values().filter(|s| !s.pending_delete && s.spec.autoscale.is_some());
+    let services = view.services_in(&ServiceGroup::Autoscaled).filter(|s| !s.pending_delete);
     services.filter_map(|service| follow(service)).collect()
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::brain::Decision;
 use crate::model::{Mode, NodeAvailability, NodeId, Service, ServiceId};
-use crate::store::View;
+use crate::store::{ServiceGroup, View};
 
 /// When each service is to be looked at again.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ pub(super) fn that_come_after(view: &View, services: &BTreeSet<ServiceId>) -> BT
     let is_named =
         |name: &str| services.iter().any(|id| view.services().get(id).is_none_or(|service| service.name() == name));
     let comes_after = |service: &&Arc<Service>| service.spec.after.iter().any(|before| is_named(&before.service));
-    view.services().values().filter(comes_after).map(|service| service.id.clone()).collect()
+    view.services_in(&ServiceGroup::Ordered).filter(comes_after).map(|service| service.id.clone()).collect()
 }
 
 /// The services that have tasks on these nodes.

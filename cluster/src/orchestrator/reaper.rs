@@ -11,7 +11,7 @@ use super::slots::{Slot, may_still_run, of_service};
 use crate::api::ObjectKind;
 use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{Cluster, HISTORY_DEFAULT, Service, ServiceId, Task, TaskState};
-use crate::store::{Reader, View, remove, update};
+use crate::store::{NodeGroup, Reader, View, remove, update};
 
 /// After so long without its node, a task is given up.
 pub(crate) const ORPHAN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
@@ -46,7 +46,7 @@ impl Brain for Reaper {
             decision.join(found);
         }
         self.attention.next_ns().into_iter().for_each(|time_ns| decision.wake(time_ns));
-        for node in view.nodes().values().filter(|node| !node.has_come() && node.manager_status.is_none()) {
+        for node in view.nodes_in(&NodeGroup::Unseen).filter(|node| node.manager_status.is_none()) {
             let due = node.meta.created_at_ns.saturating_add(UNSEEN_AFTER_NS);
             if now_ns < due {
                 decision.wake(due);

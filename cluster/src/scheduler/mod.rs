@@ -207,7 +207,7 @@ impl<'a> Round<'a> {
         let merits = self.hearsay.map(|heard| heard(&first.spec.container.image)).unwrap_or_default();
         let mut taste = taste(&self.demands, first, merits);
         taste.pulls.extend((!followers.is_empty()).then_some(Pull { services: followers, weight: 1 }));
-        let mut queue = rank::Queue::new(first, self.nodes, filter, taste);
+        let mut queue = rank::Queue::new(first, self.nodes, filter, taste, tasks.len());
         tasks.sort_by(|a, b| (a.slot, &a.id).cmp(&(b.slot, &b.id)));
         let mut reason = None;
         for task in tasks {

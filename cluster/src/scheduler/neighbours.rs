@@ -2,7 +2,7 @@
 
 use crate::model::constraints::{self, Constraint};
 use crate::model::{Service, ServiceId, Task};
-use crate::store::View;
+use crate::store::{ServiceGroup, View};
 
 /// All demands of the swarm's services on their neighbours.
 pub(super) struct Demands<'a> {
@@ -38,7 +38,8 @@ impl<'a> Demands<'a> {
             let rules = constraints::accepted(&service.spec.task.placement.constraints);
             rules.into_iter().filter(Constraint::is_of_services).map(move |rule| (service, rule))
         };
-        let all = view.services().values().filter(|s| !s.pending_delete).flat_map(|s| of_service(s)).collect();
+        let demanding = view.services_in(&ServiceGroup::WithAffinity).filter(|s| !s.pending_delete);
+        let all = demanding.flat_map(|s| of_service(s)).collect();
         Self { view, all }
     }
 

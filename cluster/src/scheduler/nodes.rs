@@ -1,6 +1,6 @@
 //! What the scheduler knows of each node while it decides, changed with each task that it places.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use skep_common::duration::SECOND_NS;
@@ -23,8 +23,8 @@ pub(crate) struct NodeInfo {
     pub available: Free,
     /// Tasks that are meant to run.
     pub tasks: usize,
-    /// The same by service.
-    pub by_service: BTreeMap<ServiceId, usize>,
+    /// The same by service. Never gone through, but asked of every node for every service that is placed.
+    by_service: HashMap<ServiceId, usize>,
     /// By service, those that are to move away, and stay if that fails; and those whose room is kept.
     pub leaving: BTreeMap<ServiceId, usize>,
     /// Host-mode ports in use: (protocol, port).
@@ -148,7 +148,7 @@ fn look(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
         node: node.clone(),
         available,
         tasks: 0,
-        by_service: BTreeMap::new(),
+        by_service: HashMap::new(),
         leaving: BTreeMap::new(),
         host_ports: BTreeSet::new(),
         failures: BTreeMap::new(),

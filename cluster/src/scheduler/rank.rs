@@ -54,15 +54,26 @@ struct Branch {
 }
 
 impl Branch {
-    fn add(&mut self, path: &[String], tasks: usize, node: Option<Candidate>) {
+    /// Whether a node with this score may be among the `most` best at the end of `path`.
+    fn may_keep(&self, path: &[String], score: &Score, most: usize) -> bool {
+        let end = path.iter().try_fold(self, |branch, value| branch.below.get(value));
+        let worst = end.filter(|end| end.nodes.len() >= most).and_then(|end| end.nodes.last());
+        worst.is_none_or(|(worst, ..)| score <= worst)
+    }
+
+    /// Counts a node's tasks, and queues it if it is among the `most` best at the end of `path`.
+    fn add(&mut self, path: &[String], tasks: usize, node: Option<Candidate>, most: usize) {
         self.tasks += tasks;
         let Some((value, rest)) = path.split_first() else {
             self.nodes.extend(node);
+            if self.nodes.len() > most {
+                self.nodes.pop_last();
+            }
             return;
         };
         let below = self.below.entry(value.clone()).or_default();
         self.order.remove(&(below.tasks, value.clone()));
-        below.add(rest, tasks, node);
+        below.add(rest, tasks, node, most);
         if !below.is_empty() {
             self.order.insert((below.tasks, value.clone()));
         }
@@ -116,12 +127,22 @@ impl Branch {
 }
 
 impl<'a> Queue<'a> {
-    /// All nodes that `filter` lets pass now.
-    pub(super) fn new(task: &'a Task, nodes: &BTreeMap<NodeId, NodeInfo>, filter: &Filter, taste: Taste) -> Self {
+    /// The nodes that `filter` lets pass now, for so many `tasks`: no more than that are taken from any branch, so only its best
+    /// are kept.
+    pub(super) fn new(
+        task: &'a Task,
+        nodes: &BTreeMap<NodeId, NodeInfo>,
+        filter: &Filter,
+        taste: Taste,
+        tasks: usize,
+    ) -> Self {
         let mut queue = Self { task, taste, root: Branch::default() };
         for info in nodes.values() {
-            let candidate = filter.refuse(info).is_none().then(|| queue.candidate(info, 0));
-            queue.root.add(&queue.path(info), info.tasks_of(&task.service_id), candidate);
+            let (path, own) = (queue.path(info), info.tasks_of(&task.service_id));
+            let score = queue.score(info, own, 0);
+            let is_fit = queue.root.may_keep(&path, &score, tasks) && filter.refuse(info).is_none();
+            let candidate = is_fit.then(|| queue.with_score(info, score));
+            queue.root.add(&path, own, candidate, tasks);
         }
         queue
     }
@@ -134,13 +155,18 @@ impl<'a> Queue<'a> {
 
     /// The node as it would be without so many of its tasks of the group.
     fn candidate(&self, info: &NodeInfo, fewer: usize) -> Candidate {
+        let tasks = info.tasks_of(&self.task.service_id).saturating_sub(fewer);
+        self.with_score(info, self.score(info, tasks, fewer))
+    }
+
+    /// Of the node with so many `tasks` of the group, which are so many `fewer` than it has.
+    fn score(&self, info: &NodeInfo, tasks: usize, fewer: usize) -> Score {
         let own = &self.task.service_id;
         let faulty = info.is_faulty(own, self.task.spec_version);
-        let tasks = info.tasks_of(own).saturating_sub(fewer);
         let is_there = |service: &ServiceId| if service == own { tasks > 0 } else { info.tasks_of(service) > 0 };
         let pulls = self.taste.pulls.iter().filter(|pull| pull.services.iter().any(is_there));
         let pull: i64 = pulls.map(|pull| pull.weight).sum();
-        let score = match &self.taste.packed_by {
+        match &self.taste.packed_by {
             Some(reserved) => {
                 let total = info.node.resources().map(Free::all_of).unwrap_or_default();
                 (faulty, pull.saturating_neg(), Reverse(info.available.taken_of(&total, reserved, fewer)), 0, 0)
@@ -149,7 +175,10 @@ impl<'a> Queue<'a> {
                 let worth = i64::try_from(tasks).unwrap_or(i64::MAX).saturating_sub(pull);
                 (faulty, worth, Reverse(0), tasks, info.tasks.saturating_sub(fewer))
             }
-        };
+        }
+    }
+
+    fn with_score(&self, info: &NodeInfo, score: Score) -> Candidate {
         let (id, merits) = (&info.node.id, &self.taste.merits);
         let ease = (!merits.having.contains(id), merits.busy.get(id).copied().unwrap_or(0));
         (score, ease, id.clone())
@@ -172,7 +201,8 @@ impl<'a> Queue<'a> {
     /// Counts a task just placed on `info` and queues the node again.
     pub(super) fn placed(&mut self, info: &NodeInfo) {
         let candidate = self.candidate(info, 0);
-        self.root.add(&self.path(info), 1, Some(candidate));
+        // It takes nobody's place: it may turn out to be full.
+        self.root.add(&self.path(info), 1, Some(candidate), usize::MAX);
     }
 
     /// Where a new task would go.

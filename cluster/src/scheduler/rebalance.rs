@@ -17,7 +17,7 @@ use super::rank::Queue;
 use super::{Merits, taste};
 use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Place, Rebalance, Service, Task};
-use crate::store::{TRANSACTION_ACTIONS_MAX, View, update};
+use crate::store::{ServiceGroup, TRANSACTION_ACTIONS_MAX, View, update};
 
 /// Between two looks at a service that is to be kept even.
 const PAUSE_NS: i64 = 300 * SECOND_NS;
@@ -34,7 +34,7 @@ impl Brain for Rebalancer {
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
         let mut decision = Decision::default();
         let mut nodes = None;
-        for service in view.services().values().filter(|service| !service.pending_delete) {
+        for service in view.services_in(&ServiceGroup::Rebalanced).filter(|service| !service.pending_delete) {
             let Some(request) = request(service, now_ns, &mut decision) else { continue };
             match service.phase() {
                 Phase::Idle => {
@@ -181,7 +181,7 @@ fn worst<'a>(
     let model = Task { spec: service.spec.task.clone(), spec_version: service.spec_version, ..first.clone() };
     let demands = Demands::new(view);
     let filter = Filter::new(&model, &demands);
-    let queue = Queue::new(&model, nodes, &filter, taste(&demands, &model, Merits::default()));
+    let queue = Queue::new(&model, nodes, &filter, taste(&demands, &model, Merits::default()), nodes.len());
     let followers = demands.followers(service);
     let unhappy = staying.keys().filter_map(|from| {
         let info = nodes.get(*from)?;

@@ -1,5 +1,6 @@
 //! The replicated state: [`View`] is an immutable snapshot, changed only by committed raft entries.
 
+mod groups;
 mod happened;
 mod level;
 mod memory;
@@ -11,6 +12,7 @@ mod requests;
 mod urgency;
 mod view;
 
+pub(crate) use groups::{NodeGroup, ServiceGroup};
 pub(crate) use happened::{converged, remembered};
 pub(crate) use level::{LEVEL, NotYet, check as check_level, check_since, left_out, level_of, understood};
 pub(crate) use memory::MemoryStore;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
+use super::groups::{NodeGroup, ServiceGroup};
 use super::happened::{self, Told};
 use super::names::NamedTable;
 use super::recent::{Changed, ObjectId, Recent};
@@ -85,6 +86,8 @@ pub(crate) struct View {
     recent: Recent<ObjectId>,
     events: Recent<SwarmEvent>,
     task_events: Recent<SwarmEvent>,
+    services_by_group: Index<ServiceGroup, ServiceId, Service>,
+    nodes_by_group: Index<NodeGroup, NodeId, Node>,
     nodes_by_network: Index<NetworkId, NodeId, Node>,
     tasks_by_service: Index<ServiceId, TaskId, Task>,
     tasks_by_node: Index<NodeId, TaskId, Task>,
@@ -232,6 +235,16 @@ impl View {
     /// The secrets and configs of that name.
     pub(crate) fn blobs_called<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Blob>> + use<'a, 'n> {
         self.blobs.called(name)
+    }
+
+    /// The services of a group, in the order of their ids.
+    pub(crate) fn services_in<'a>(&'a self, group: &ServiceGroup) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
+        self.services_by_group.get(group).into_iter().flat_map(|services| services.values())
+    }
+
+    /// The nodes of a group, in the order of their ids.
+    pub(crate) fn nodes_in<'a>(&'a self, group: &NodeGroup) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
+        self.nodes_by_group.get(group).into_iter().flat_map(|nodes| nodes.values())
     }
 
     /// The nodes that have an address on a network, in the order of their ids.
@@ -462,10 +475,7 @@ impl View {
         match object {
             object::Object::Cluster(o) => put(&mut self.clusters, Cluster::from(o), |o| &o.id),
             object::Object::Node(o) => self.insert_node(Node::from(o)),
-            object::Object::Service(o) => {
-                let object = Service::from(o);
-                self.services.put(object.id.clone(), object);
-            }
+            object::Object::Service(o) => self.insert_service(Service::from(o)),
             object::Object::Network(o) => {
                 let object = Network::from(o);
                 self.networks.put(object.id.clone(), object);
@@ -479,9 +489,17 @@ impl View {
         }
     }
 
+    fn insert_service(&mut self, service: Service) {
+        let id = service.id.clone();
+        let before = self.services.all().get(&id).cloned();
+        self.services.put(id.clone(), service);
+        let now = self.services.all().get(&id);
+        follow(&mut self.services_by_group, before.as_ref(), now, |service| &service.id, ServiceGroup::of);
+    }
+
     fn insert_node(&mut self, node: Node) {
         let (before, now) = (self.nodes.get(&node.id).cloned(), Arc::new(node));
-        follow(&mut self.nodes_by_network, before.as_ref(), Some(&now), |node| &node.id, networks_of);
+        self.reindex_node(before.as_ref(), Some(&now));
         self.nodes.insert_mut(now.id.clone(), now);
     }
 
@@ -496,10 +514,14 @@ impl View {
             ObjectKind::Cluster => self.clusters.remove_mut(id),
             ObjectKind::Node => {
                 let before = self.nodes.get(id).cloned();
-                follow(&mut self.nodes_by_network, before.as_ref(), None, |node| &node.id, networks_of);
+                self.reindex_node(before.as_ref(), None);
                 self.nodes.remove_mut(id)
             }
-            ObjectKind::Service => self.services.remove(id),
+            ObjectKind::Service => {
+                let before = self.services.all().get(id);
+                follow(&mut self.services_by_group, before, None, |service| &service.id, ServiceGroup::of);
+                self.services.remove(id)
+            }
             ObjectKind::Network => self.networks.remove(id),
             ObjectKind::Attachment => self.attachments.remove_mut(id),
             ObjectKind::Blob => self.blobs.remove(id),
@@ -511,6 +533,12 @@ impl View {
             }
             ObjectKind::Unspecified => false,
         };
+    }
+
+    /// Follows a node that was `before` and is `now`.
+    fn reindex_node(&mut self, before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) {
+        follow(&mut self.nodes_by_network, before, now, |node| &node.id, networks_of);
+        follow(&mut self.nodes_by_group, before, now, |node| &node.id, NodeGroup::of);
     }
 
     /// Follows a task that was `before` and is `now`.

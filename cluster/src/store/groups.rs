@@ -1,0 +1,93 @@
+//! The few services and nodes that a brain looks for in every round. The view keeps them together, so that nobody goes through
+//! all the others.
+
+use std::sync::Arc;
+
+use crate::model::constraints::{self, Constraint};
+use crate::model::{NetworkId, Node, Service};
+
+/// What services have in common.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ServiceGroup {
+    /// They are started after others.
+    Ordered,
+    /// They are kept even, or somebody has asked for that once.
+    Rebalanced,
+    /// They follow their load.
+    Autoscaled,
+    /// They have to be beside other services, or apart from them.
+    WithAffinity,
+    /// They have a virtual address on this network.
+    AddressedOn(NetworkId),
+}
+
+impl ServiceGroup {
+    /// All that a service is in.
+    pub(super) fn of(service: &Arc<Service>) -> Vec<Self> {
+        let spec = &service.spec;
+        let rules = constraints::accepted(&spec.task.placement.constraints);
+        let groups = [
+            (!spec.after.is_empty()).then_some(Self::Ordered),
+            (spec.rebalance || service.rebalance.is_some()).then_some(Self::Rebalanced),
+            spec.autoscale.is_some().then_some(Self::Autoscaled),
+            rules.iter().any(Constraint::is_of_services).then_some(Self::WithAffinity),
+        ];
+        let networks = service.virtual_ips().iter().map(|vip| Self::AddressedOn(vip.network_id.clone()));
+        groups.into_iter().flatten().chain(networks).collect()
+    }
+}
+
+/// What nodes have in common.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum NodeGroup {
+    /// They were let in, and have not come yet.
+    Unseen,
+    /// They take no tasks.
+    Unavailable,
+    /// Somebody else has VXLAN identifiers there.
+    WithForeignVnis,
+}
+
+impl NodeGroup {
+    /// All that a node is in.
+    pub(super) fn of(node: &Arc<Node>) -> Vec<Self> {
+        let has_foreign_vnis = node.description.as_ref().is_some_and(|known| !known.taken_vnis.is_empty());
+        let groups = [
+            (!node.has_come()).then_some(Self::Unseen),
+            (!node.may_take_tasks()).then_some(Self::Unavailable),
+            has_foreign_vnis.then_some(Self::WithForeignVnis),
+        ];
+        groups.into_iter().flatten().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
+    use crate::store::{View, create, remove, update};
+
+    /// How many services are rebalanced and how many nodes unavailable after that, also for who begins with a snapshot.
+    fn after(view: &mut View, actions: Vec<StoreAction>) -> [usize; 2] {
+        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, view.version() + 1).unwrap();
+        let count = |view: &View| {
+            [view.services_in(&ServiceGroup::Rebalanced).count(), view.nodes_in(&NodeGroup::Unavailable).count()]
+        };
+        assert_eq!(count(&View::from_snapshot(view.snapshot())), count(view));
+        count(view)
+    }
+
+    #[test]
+    fn groups_follow_their_members() {
+        let mut view = View::default();
+        let (service, node) =
+            (Service { id: "s".into(), ..Service::default() }, Node { id: "n".into(), ..Node::default() });
+        assert_eq!(after(&mut view, vec![create(service), create(node)]), [0, 1]);
+        for rebalance in [true, false, true] {
+            let mut service = Service::clone(&view.services()["s"]);
+            service.spec.rebalance = rebalance;
+            assert_eq!(after(&mut view, vec![update(service)]), [usize::from(rebalance), 1]);
+        }
+        assert_eq!(after(&mut view, vec![remove(ObjectKind::Service, "s"), remove(ObjectKind::Node, "n")]), [0, 0]);
+    }
+}
