@@ -23,6 +23,11 @@ impl Pool {
         (base.prefix_len() <= block_prefix && block_prefix <= 30).then_some(Self { base: base.trunc(), block_prefix })
     }
 
+    /// Whether its blocks are smaller than `net`.
+    pub(crate) fn is_finer_than(&self, net: &Ipv4Net) -> bool {
+        self.block_prefix > net.prefix_len()
+    }
+
     /// The lowest block that overlaps none of `taken`.
     pub(crate) fn first_free(&self, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
         let mut candidate = Ipv4Net::new(self.base.network(), self.block_prefix).ok()?;

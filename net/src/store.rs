@@ -586,9 +586,15 @@ fn under(parent: &str, network: &str, existing: &[&NetworkDefinition]) -> Result
 }
 
 fn free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
-    let ours = existing.iter().filter_map(|network| network.subnet);
-    let taken: Vec<Ipv4Net> = ours.chain(reached(bridge)?.into_iter().map(|route| route.destination)).collect();
-    pools.iter().find_map(|pool| pool.first_free(&taken)).ok_or(Error::PoolExhausted)
+    let routes = reached(bridge)?;
+    let free = |pool: &Pool, heeds_all: bool| {
+        let ours = existing.iter().filter_map(|network| network.subnet);
+        let heeded = routes.iter().filter(|it| heeds_all || it.is_near || !pool.is_finer_than(&it.destination));
+        pool.first_free(&ours.chain(heeded.map(|route| route.destination)).collect::<Vec<_>>())
+    };
+    // Where a company's router or a VPN is the way to all private addresses, a part of those has to do.
+    let found = [true, false].into_iter().find_map(|heeds_all| pools.iter().find_map(|pool| free(pool, heeds_all)));
+    found.ok_or(Error::PoolExhausted)
 }
 
 /// What this machine reaches or is itself. A route of the very bridge is not in the way: a bridge outlives the loss of its

@@ -191,3 +191,29 @@ fn the_host_is_told_when_an_address_has_another_holder() {
         }
     });
 }
+
+#[test]
+fn a_machine_with_routes_to_all_private_addresses_has_networks() {
+    on_a_host(|| {
+        run("ip", &["link", "add", "up0", "up", "type", "bridge"]);
+        run("ip", &["addr", "add", "192.0.2.1/24", "dev", "up0"]);
+        for far in ["172.16.0.0/12", "192.168.0.0/16", "172.17.0.0/16"] {
+            run("ip", &["route", "add", far, "via", "192.0.2.9"]);
+        }
+        let machine = Machine::new();
+        let bridge = machine.net.networks().get("bridge").unwrap();
+        assert_eq!(bridge.subnet, Some("172.18.0.0/16".parse().unwrap()));
+    });
+}
+
+#[test]
+fn an_address_on_the_loopback_has_the_mtu_of_the_way_out() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let _outside = outside(&machine);
+        run("ip", &["link", "set", "up0", "mtu", "1400"]);
+        run("ip", &["route", "replace", "default", "via", "192.0.2.9"]);
+        run("ip", &["addr", "add", "198.51.100.1/32", "dev", "lo"]);
+        assert_eq!(machine.net.surroundings(Ipv4Addr::new(198, 51, 100, 1)).unwrap().underlay_mtu, Some(1400));
+    });
+}

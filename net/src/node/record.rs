@@ -124,19 +124,20 @@ fn mesh_address(state: &State) -> Result<Ipv4Addr> {
     free.ok_or_else(|| Error::SubnetExhausted { network: bridge.name.clone(), subnet: subnet.into() })
 }
 
-/// MTU of the link that holds an address, and whether one does. Without one: the smallest of the
+/// MTU of the link that holds an address, and whether one does. Without one, or on the loopback: the smallest of the
 /// links with a default route, over which its packets will leave.
 pub(crate) fn underlay(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, bool)> {
     let failed = |source| Error::Observe { what: "links", place: Place::Host.to_string(), source };
     let socket = linux.route(&Place::Host)?;
     let mtu_of = |index| route::link_at(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
     let addresses = route::addresses(socket, Family::Ipv4).map_err(failed)?;
-    if let Some((index, _)) = addresses.iter().find(|(_, held)| held.addr() == address) {
-        return Ok((mtu_of(*index).map_or(USUAL_MTU, |mtu| mtu.min(MTU_MAX)), true));
+    let holder = addresses.iter().find(|(_, held)| held.addr() == address).map(|(index, _)| *index);
+    if let Some(mtu) = holder.and_then(mtu_of).filter(|mtu| *mtu <= MTU_MAX) {
+        return Ok((mtu, true));
     }
     let routes = route::routes(socket, Family::Ipv4).map_err(failed)?;
     let defaults = routes.iter().filter(|route| route.destination.prefix_len() == 0);
-    Ok((defaults.filter_map(|route| mtu_of(route.link)).min().unwrap_or(USUAL_MTU), false))
+    Ok((defaults.filter_map(|route| mtu_of(route.link)).min().unwrap_or(USUAL_MTU).min(MTU_MAX), holder.is_some()))
 }
 
 /// The largest MTU an Ethernet link can have; the loopback's is larger, in octets.
