@@ -174,7 +174,7 @@ pub(crate) fn new_node(node: &Caller, availability: NodeAvailability) -> Node {
         spec: NodeSpec { desired_role: node.role, availability, ..NodeSpec::default() },
         role: node.role,
         status: NodeStatus {
-            addr: node.addr.map(|addr| addr.ip().to_string()).unwrap_or_default(),
+            addr: node.addr.map(|addr| addr.ip().to_canonical().to_string()).unwrap_or_default(),
             ..NodeStatus::default()
         },
         ..Node::default()

@@ -319,7 +319,7 @@ impl Directory {
         };
         let ways = |view: &View, id: &NodeId| {
             let node = view.nodes().get(id)?;
-            Some((hides_source(node), node.description.as_ref().map_or(0, |known| known.underlay_mtu)))
+            Some((hides_source(node), node.description.as_ref().map(|known| known.underlay_mtu)))
         };
         let other_ways = changed.nodes.iter().any(|id| ways(&before, id) != ways(&view, id));
         nodes.extend(carriers(&changed.networks));

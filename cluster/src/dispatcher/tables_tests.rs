@@ -509,3 +509,17 @@ fn a_task_without_a_host_name_is_found_by_its_containers_id() {
     assert_eq!(names(TaskState::Running, "primary"), ["db.2.a", "primary"]);
     assert_eq!(names(TaskState::Starting, ""), ["db.2.a"], "no news before it serves");
 }
+
+#[test]
+fn everybody_is_told_of_a_node_that_joins_with_a_translated_address() {
+    // It gets its certificate first, and describes itself in its first session.
+    let joined = Node { id: "a".into(), ..Node::default() };
+    let mut view = Arc::new(View::default());
+    commit(&mut view, vec![create(joined.clone())]);
+    let mut directory = Directory::new(view.clone());
+    let description = Some(NodeDescription { keeps_source: true, ..NodeDescription::default() });
+    let described = put(&view, Node { description, ..joined });
+    commit(&mut view, vec![described]);
+    assert_eq!(directory.advance(view), Concerned::All);
+    assert!(!directory.tables().common().untranslated);
+}

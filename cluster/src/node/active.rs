@@ -447,7 +447,7 @@ impl Active {
         let clock = self.config.surroundings.clock.clone();
         let exchange = Exchange::new(shelf, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
         self.config.executor.meet(Arc::new(exchange.clone()));
-        let addr = self.state().data_path_addr.clone();
+        let addr = super::addresses::for_nodes(&self.state());
         exchange.run(&addr, self.hear_of_moves(), self.session.subscribe(), stop).await;
     }
 

@@ -8,14 +8,16 @@ use crate::wire::join_host_port;
 
 /// Where a machine's way out begins when it knows no other manager (RFC 5737: nobody has it, and nothing is sent).
 const OUTSIDE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+/// So many addresses of a machine are remembered: some get another every day.
+const BESIDE_MAX: usize = 8;
 
 /// What has changed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     /// Nothing.
     Same,
-    /// Only what is known of the addresses.
-    Seen(Own),
+    /// Only what is known of the addresses, and of those beside them.
+    Seen(Own, Vec<IpAddr>),
     /// The machine has others.
     Moved(Addresses),
 }
@@ -25,16 +27,35 @@ pub(super) async fn look(state: &State) -> Finding {
     let others = state.managers.iter().filter(|manager| manager.addr != state.advertise_addr);
     let target = others.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(OUTSIDE);
     let outward = own_address(target).await.ok();
-    // Only that there is no such address says that it is gone.
-    let is_own = |ip| match UdpSocket::bind((ip, 0)) {
-        Err(error) => error.kind() != std::io::ErrorKind::AddrNotAvailable,
-        Ok(_) => true,
-    };
-    compare(state, is_own, outward)
+    let to_world = own_address(OUTSIDE).await.ok();
+    compare(state, is_here, outward, to_world)
 }
 
-/// `outward` is the address from which the machine reaches the others now.
-fn compare(state: &State, is_own: impl Fn(IpAddr) -> bool, outward: Option<IpAddr>) -> Finding {
+/// Only that there is no such address says that it is gone.
+fn is_here(ip: IpAddr) -> bool {
+    match UdpSocket::bind((ip, 0)) {
+        Err(error) => error.kind() != std::io::ErrorKind::AddrNotAvailable,
+        Ok(_) => true,
+    }
+}
+
+/// Where the node listens for other nodes: at its data path address, or where a manager would if the machine has never had that one,
+/// as in a cloud that translates public addresses.
+pub(super) fn for_nodes(state: &State) -> String {
+    let is_translated = !state.own.data_path && !state.data_path_addr.parse::<IpAddr>().is_ok_and(is_here);
+    match state.listen_addr.parse::<SocketAddr>() {
+        Ok(listen) if is_translated => listen.ip().to_string(),
+        _ => state.data_path_addr.clone(),
+    }
+}
+
+/// `outward` is the address from which the machine reaches the others now, `to_world` that of its default route.
+fn compare(
+    state: &State,
+    is_own: impl Fn(IpAddr) -> bool,
+    outward: Option<IpAddr>,
+    to_world: Option<IpAddr>,
+) -> Finding {
     let (Ok(advertise), Ok(data_path)) = (state.advertise_addr.parse::<SocketAddr>(), state.data_path_addr.parse())
     else {
         return Finding::Same;
@@ -45,10 +66,21 @@ fn compare(state: &State, is_own: impl Fn(IpAddr) -> bool, outward: Option<IpAdd
     if !lost.advertise && !lost.data_path {
         let own =
             Own { advertise: state.own.advertise || seen.advertise, data_path: state.own.data_path || seen.data_path };
-        return if own == state.own { Finding::Same } else { Finding::Seen(own) };
+        let mut beside = state.beside.clone();
+        for ip in outward.into_iter().chain(to_world) {
+            if !beside.contains(&ip) {
+                beside.insert(0, ip);
+            }
+        }
+        beside.truncate(BESIDE_MAX);
+        return if own == state.own && beside == state.beside { Finding::Same } else { Finding::Seen(own, beside) };
     }
     // Without a way out the machine has no address yet, and not another one.
     let Some(outward) = outward.filter(|ip| !ip.is_unspecified() && is_own(*ip)) else { return Finding::Same };
+    // A private link or a VPN is down, or not up yet. On the public one the node would be cut off, or read by everybody.
+    if state.beside.contains(&outward) {
+        return Finding::Same;
+    }
     let listen = match state.listen_addr.parse::<SocketAddr>() {
         Ok(listen) if !is_own(listen.ip()) => join_host_port(outward, listen.port()),
         _ => state.listen_addr.clone(),
@@ -76,17 +108,39 @@ mod tests {
             |own: &'static [&str]| move |asked: IpAddr| asked.is_unspecified() || own.contains(&&*asked.to_string());
         let both = Own { advertise: true, data_path: true };
         let outward = Some(ip("10.0.0.6"));
-        assert_eq!(compare(&state(both), has(&["10.0.0.5"]), Some(ip("10.0.0.5"))), Finding::Same);
-        assert_eq!(compare(&state(Own::default()), has(&["10.0.0.5"]), outward), Finding::Seen(both));
+        let (old, public) = (ip("10.0.0.5"), ip("203.0.113.5"));
+        let first = compare(&state(Own::default()), has(&["10.0.0.5"]), Some(old), Some(public));
+        assert_eq!(first, Finding::Seen(both, vec![public, old]));
+        let state = |own| State { beside: vec![public, old], ..state(own) };
+        assert_eq!(compare(&state(both), has(&["10.0.0.5"]), Some(old), None), Finding::Same);
         // Behind a translation of addresses, say.
-        assert_eq!(compare(&state(Own::default()), has(&["10.0.0.6"]), outward), Finding::Same);
-        assert_eq!(compare(&state(both), has(&[]), None), Finding::Same);
+        let translated = compare(&state(Own::default()), has(&["10.0.0.6"]), outward, outward);
+        assert_eq!(translated, Finding::Seen(Own::default(), vec![ip("10.0.0.6"), public, old]));
+        assert_eq!(compare(&state(both), has(&[]), None, None), Finding::Same);
         let moved = |advertise: &str, data_path: &str| {
             let (listen, advertise, data_path) = ("0.0.0.0:2377".into(), advertise.into(), data_path.into());
             Finding::Moved(Addresses { listen, advertise, data_path })
         };
-        assert_eq!(compare(&state(both), has(&["10.0.0.6"]), outward), moved("10.0.0.6:2377", "10.0.0.6"));
+        assert_eq!(compare(&state(both), has(&["10.0.0.6"]), outward, None), moved("10.0.0.6:2377", "10.0.0.6"));
         let data_path = Own { data_path: true, ..Own::default() };
-        assert_eq!(compare(&state(data_path), has(&["10.0.0.6"]), outward), moved("10.0.0.5:2377", "10.0.0.6"));
+        assert_eq!(compare(&state(data_path), has(&["10.0.0.6"]), outward, None), moved("10.0.0.5:2377", "10.0.0.6"));
+    }
+
+    #[tokio::test]
+    async fn a_node_does_not_move_to_its_other_network() {
+        let text = r#"{"version": 1, "node_id": "n", "cluster_id": "c", "listen_addr": "0.0.0.0:2377",
+            "advertise_addr": "192.0.2.7:2377", "data_path_addr": "192.0.2.7", "managers": [{"addr": "127.0.0.1:2377"}],
+            "own": {"advertise": true, "data_path": true}, "beside": ["127.0.0.1"]}"#;
+        assert_eq!(look(&serde_json::from_str(text).unwrap()).await, Finding::Same);
+    }
+
+    #[test]
+    fn a_node_waits_only_for_an_address_that_the_machine_has_had() {
+        let at = |addr: &str, data_path| {
+            for_nodes(&State { data_path_addr: addr.into(), ..state(Own { advertise: false, data_path }) })
+        };
+        assert_eq!(at("127.0.0.1", false), "127.0.0.1");
+        assert_eq!(at("192.0.2.7", true), "192.0.2.7");
+        assert_eq!(at("192.0.2.7", false), "0.0.0.0");
     }
 }

@@ -1,6 +1,6 @@
 //! Making a swarm and joining one: everything is prepared beside the final place, which one rename fills.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use skep_common::ErrorKind;
@@ -178,12 +178,16 @@ pub(super) async fn own_address(target: SocketAddr) -> std::io::Result<IpAddr> {
 /// # Errors
 /// If one of them is no address, or cannot be used for what it is meant for.
 pub(super) fn addresses_of(listen: &str, advertise: &str, data_path: &str) -> Result<Addresses, NodeError> {
-    let listen = wire::parse_address(if listen.is_empty() { "0.0.0.0" } else { listen }, DEFAULT_PORT)?;
+    let mut listen = wire::parse_address(if listen.is_empty() { "0.0.0.0" } else { listen }, DEFAULT_PORT)?;
     let advertise = match advertise {
         "" if listen.ip().is_unspecified() => String::new(),
         "" => listen.to_string(),
         text => wire::parse_address(text, listen.port())?.to_string(),
     };
+    // To docker, 0.0.0.0 means both families.
+    if listen.ip().is_unspecified() && advertise.parse::<SocketAddr>().is_ok_and(|addr| addr.is_ipv6()) {
+        listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
+    }
     let data_path = match data_path {
         "" => host(&advertise),
         text => wire::parse_address(text, DEFAULT_PORT)?.ip().to_string(),
@@ -246,5 +250,12 @@ mod tests {
         assert!(addresses_of("", "no-such-name", "").is_err());
         assert!(addresses_of("", "fd00::1", "").unwrap_err().to_string().contains("--data-path-addr"));
         assert_eq!(addresses_of("", "fd00::1", "10.0.0.2").unwrap().data_path, "10.0.0.2");
+    }
+
+    #[test]
+    fn a_manager_listens_at_the_ipv6_address_that_it_advertises() {
+        let listen = |asked| addresses_of(asked, "fd00::1", "10.0.0.2").unwrap().listen;
+        assert_eq!(listen("0.0.0.0:99"), "[::]:99");
+        assert_eq!(listen("10.0.0.2"), "10.0.0.2:2377");
     }
 }

@@ -38,6 +38,9 @@ pub(super) struct State {
     /// Which of these addresses the machine itself has had: one that it has lost is looked for anew.
     #[serde(default)]
     pub own: Own,
+    /// Addresses from which the machine has sent while it had these, the latest first: none of them replaces one that is lost.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub beside: Vec<std::net::IpAddr>,
     /// Others have known it as a manager at another address, and some may still.
     #[serde(default)]
     pub has_moved: bool,
@@ -69,6 +72,7 @@ impl State {
             data_path_addr: addresses.data_path,
             managers,
             own: Own::default(),
+            beside: Vec::new(),
             has_moved: false,
         }
     }
@@ -85,6 +89,7 @@ impl State {
         self.advertise_addr = addresses.advertise;
         self.data_path_addr = addresses.data_path;
         self.own = Own::default();
+        self.beside.clear();
     }
 
     pub(super) fn peers(&self) -> Vec<ManagerPeer> {

@@ -87,6 +87,8 @@ async fn a_node_whose_machine_has_lost_its_address_tells_the_new_one() {
     node.stop().await.unwrap();
     // Nobody has this one (RFC 5737).
     change_files(&node, |text| {
+        // The machine's own address is to be new to it.
+        let text = text.replace("\"beside\"", "\"forgotten\"");
         text.replace(&format!("\"data_path_addr\": \"{own}\""), "\"data_path_addr\": \"192.0.2.7\"")
     });
     node.run();

@@ -112,9 +112,10 @@ impl Active {
                     suspected = None;
                     Ok(())
                 }
-                Finding::Seen(own) => {
+                Finding::Seen(own, beside) => {
                     suspected = None;
                     self.state().own = own;
+                    self.state().beside = beside;
                     let state = self.state().clone();
                     self.files.save_state(&state)
                 }
