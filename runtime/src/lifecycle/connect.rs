@@ -19,7 +19,8 @@ impl Runtime {
     /// # Errors
     /// [`Error::AlreadyConnected`], [`Error::InvalidConfig`] for one that has no network of its own, or the network cannot be
     /// joined: then everything is as before.
-    pub fn connect_network(&self, name_or_id: &str, endpoint: EndpointConfig) -> Result<()> {
+    pub fn connect_network(&self, name_or_id: &str, mut endpoint: EndpointConfig) -> Result<()> {
+        self.name_network(&mut endpoint);
         self.change_networks(name_or_id, |record, endpoints| {
             let network = self.network_id(&endpoint);
             if endpoints.iter().any(|other| self.network_id(other) == network) {
@@ -63,6 +64,14 @@ impl Runtime {
             endpoints.iter_mut().filter(|it| it.network == network).for_each(|it| it.address = Some(address));
             Ok(())
         })
+    }
+
+    /// Notes the name of a network of this machine's that is asked for by its id, or the beginning of that.
+    pub(crate) fn name_network(&self, endpoint: &mut EndpointConfig) {
+        if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
+            let name = self.net().networks().get(&endpoint.network).ok().map(|network| network.name);
+            endpoint.local_name = name.filter(|name| *name != endpoint.network);
+        }
     }
 
     /// What a network is known by: the id of this machine's own, whatever it was called.

@@ -67,6 +67,7 @@ impl Runtime {
         let mut resolved = resolve::resolve(&config, &image.config)?;
         validate(&config)?;
         self.name_shared_by_ids(&mut config);
+        config.endpoints.iter_mut().for_each(|endpoint| self.name_network(endpoint));
         resolved.own_ids = self.given_ids(&config)?;
         let id = match config.id.take() {
             Some(id) if skep_common::names::is_id(&id) && !self.paths(&id).directory.exists() => id,

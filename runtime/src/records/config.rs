@@ -249,6 +249,9 @@ pub struct EndpointConfig {
     pub overlay: bool,
     /// Name of a network of the swarm's, for `inspect` and `ps`; `None` for this machine's own.
     pub network_name: Option<String>,
+    /// Name of a network of this machine's that was asked for by its id, for `inspect` and `ps`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_name: Option<String>,
     /// Address; overlays: given by the cluster.
     pub address: Option<Ipv4Addr>,
     /// IPv6 address, on local networks that have them.
@@ -358,8 +361,9 @@ impl ContainerRecord {
     /// Names of the networks that the container is, or will be, on.
     pub fn network_names(&self) -> Vec<String> {
         let config = &self.config;
-        let name =
-            |endpoint: &EndpointConfig| endpoint.network_name.clone().unwrap_or_else(|| endpoint.network.clone());
+        let name = |endpoint: &EndpointConfig| {
+            endpoint.network_name.as_ref().or(endpoint.local_name.as_ref()).unwrap_or(&endpoint.network).clone()
+        };
         match &config.network {
             NetworkMode::Host => vec!["host".to_owned()],
             NetworkMode::None => vec!["none".to_owned()],

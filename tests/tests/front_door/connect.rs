@@ -262,6 +262,20 @@ fn a_running_container_joins_and_leaves_networks() {
     one.skep(&["network", "connect", "host", "web"]).fails_saying(1, &["cannot be connected to host network"]);
     one.skep(&["network", "connect", "nowhere", "web"]).fails_saying(1, &["network nowhere not found"]);
     one.skep(&["network", "connect", "app", "nobody"]).fails_saying(1, &["No such container: nobody"]);
+
+    // Libraries ask for a network by its id, and look for it by its name.
+    let id = one.skep(&["network", "inspect", "--format", "{{.Id}}", "back"]).ok();
+    one.skep(&["network", "connect", "--alias", "sql", &id[..12], "db"]).ok();
+    assert_eq!(networks("db"), "app back");
+    let on_back = |container: &str, field: &str| {
+        let format = ["{{.NetworkSettings.Networks.back.", field, "}}"].concat();
+        one.skep(&["inspect", "--format", &format, container]).ok()
+    };
+    assert_eq!(on_back("db", "Aliases"), "[sql]");
+    one.skep(&["create", "--name", "idle", "--network", &id, "--mac-address", "02:00:00:00:00:07", "busybox"]).ok();
+    assert_eq!(on_back("idle", "MacAddress"), "02:00:00:00:00:07");
+    assert_eq!(one.skep(&["ps", "-aq", "--filter", "network=back"]).ok().lines().count(), 3);
+    one.skep(&["rm", "idle"]).ok();
     one.skep(&["rm", "-f", "web", "db"]).ok();
     one.skep(&["network", "rm", "app", "back"]).ok();
 }

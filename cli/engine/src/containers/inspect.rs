@@ -357,6 +357,7 @@ fn network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> Netw
     for (asked, name) in record.config.endpoints.iter().zip(record.network_names()) {
         if let Some(shown) = settings.networks.get_mut(&name) {
             shown.aliases = or_null(&asked.aliases);
+            shown.mac_address = asked.mac.clone().unwrap_or_default();
             let links = asked.links.iter().filter(|_| name != "bridge");
             shown.links = or_null(&links.map(|link| format!("{}:{}", link.container, link.alias)).collect::<Vec<_>>());
             shown.gw_priority = Some(asked.gateway_priority);
