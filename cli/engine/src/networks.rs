@@ -11,6 +11,7 @@ mod status;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
+use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_cluster::api::{
@@ -31,7 +32,33 @@ use crate::docker::{refuse, refuse_all};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
+/// How long the swarm has to say that a name is taken: this machine's networks can be made without it.
+const NAME_PATIENCE: Duration = Duration::from_secs(2);
+
 impl Engine {
+    /// Refuses a name that this machine and the swarm would both have: containers would take it for the one network, and
+    /// services for the other. Only a manager knows the swarm's names.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`].
+    pub async fn check_network_name(&self, request: &CreateRequest) -> Result<()> {
+        if !self.is_in_swarm() || request.config_only == Some(true) {
+            return Ok(());
+        }
+        let name = request.name.as_str();
+        let is_taken = if request.driver == "overlay" || request.scope.as_deref() == Some("swarm") {
+            let own = self.view(name).await.ok().flatten().filter(is_own).and_then(|view| view.definition);
+            own.is_some_and(|network| network.name == name && network.has_names())
+        } else {
+            let asked = tokio::time::timeout(NAME_PATIENCE, self.ask_about(name.to_owned())).await;
+            matches!(asked, Ok(Ok(answer)) if is_called(&answer, name))
+        };
+        match is_taken {
+            true => Err(Error::conflict(format!("network with name {name} already exists"))),
+            false => Ok(()),
+        }
+    }
+
     /// Makes a network: an overlay in the swarm, a bridge on this machine. Returns its id.
     ///
     /// # Errors

@@ -265,6 +265,8 @@ fn a_name_comes_before_the_beginning_of_another_networks_id() {
     one.skep(&["run", "-d", "--name", "before", "--network", name, "busybox", "sleep", "1000"]).ok();
     one.skep(&["network", "create", "--driver", "overlay", "--attachable", name]).ok();
     assert!(is(&format!("{name} overlay")));
+    one.skep(&["network", "create", name]).fails_saying(1, &["already exists"]);
+    one.skep(&["network", "create", "--driver", "overlay", "meadow"]).fails_saying(1, &["already exists"]);
 
     one.skep(&["run", "-d", "--name", "after", "--network", name, "busybox", "sleep", "1000"]).ok();
     one.skep(&["network", "connect", name, "before"]).ok();

@@ -14,6 +14,9 @@ use crate::parse::env;
 /// `network create`
 pub(crate) fn run(node: &Node, args: &Create) -> Result<i32> {
     let (engine, request) = (node.engine(), request(args)?);
+    if engine.is_in_swarm() {
+        context::block_on(async { Ok(engine.check_network_name(&request).await?) })?;
+    }
     let id = match engine.begin_network(&request)? {
         Some(id) => id,
         None => context::block_on(async { Ok(engine.create_overlay(&request).await?) })?,
