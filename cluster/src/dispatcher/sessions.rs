@@ -220,7 +220,9 @@ impl Sessions {
                 entry.registrations.pop_front();
             }
             if entry.registrations.len() >= RATE {
-                return Err(Status::resource_exhausted("too many registrations: wait a few seconds"));
+                return Err(Status::resource_exhausted(
+                    "too many registrations: wait a few seconds; if this goes on, look for a copy of this machine",
+                ));
             }
             entry.registrations.push_back(now);
             if let Some(old) = entry.session.take() {

@@ -84,7 +84,8 @@ impl Active {
         let peers = Arc::new(Peers::new(tls.clone(), config.timing, config.surroundings.clock.clone()));
         let managers = {
             let clock = config.surroundings.clock.clone();
-            Arc::new(Managers::new(peers.clone(), &state.node_id, state.peers(), config.timing, clock))
+            let managers = Managers::new(peers.clone(), &state.node_id, state.peers(), config.timing, clock);
+            Arc::new(managers.or_through(state.detours.clone()))
         };
         let active = Arc::new(Self {
             config: config.clone(),
@@ -576,6 +577,7 @@ impl Active {
             let mut state = self.state();
             let changed = state.managers != known;
             state.managers = known;
+            state.detours = self.managers.detours();
             changed.then(|| state.clone())
         };
         changed.map_or(Ok(()), |state| self.files.save_state(&state))

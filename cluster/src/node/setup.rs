@@ -119,7 +119,10 @@ pub(super) async fn join(config: &NodeConfig, layout: &Layout, request: JoinRequ
                 };
                 let managers = request.remote_addrs.iter();
                 let managers = managers.map(|addr| Manager { node_id: String::new(), addr: addr.clone() }).collect();
-                let state = State::new(&issued, addresses, managers);
+                let mut state = State::new(&issued, addresses, managers);
+                if issued.role == NodeRole::Worker {
+                    state.detours.clone_from(&request.remote_addrs);
+                }
                 prepare(layout, |dir| Files::create(dir, &root, &key, &issued.chain_pem, &state).map(drop))?;
                 return Ok(Ready { listener });
             }

@@ -41,6 +41,9 @@ pub(super) struct State {
     /// Addresses from which the machine has sent while it had these, the latest first: none of them replaces one that is lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub beside: Vec<std::net::IpAddr>,
+    /// HOST:PORT at which a worker has joined, and which no manager advertises: of a load balancer, say.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub detours: Vec<String>,
     /// Others have known it as a manager at another address, and some may still.
     #[serde(default)]
     pub has_moved: bool,
@@ -73,6 +76,7 @@ impl State {
             managers,
             own: Own::default(),
             beside: Vec::new(),
+            detours: Vec::new(),
             has_moved: false,
         }
     }

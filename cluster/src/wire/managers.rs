@@ -40,6 +40,18 @@ impl Managers {
         Self { peers, timing, clock, known: Mutex::new(Known::new(node, known)) }
     }
 
+    /// Where no manager answers at its own address, these are asked, at which a worker has joined: a load balancer or a
+    /// forwarded port may be its only way to them.
+    pub(crate) fn or_through(self, detours: Vec<String>) -> Self {
+        self.lock().keep_detours(detours);
+        self
+    }
+
+    /// Those of [`Self::or_through`] that are still of use.
+    pub(crate) fn detours(&self) -> Vec<String> {
+        self.lock().detours.clone()
+    }
+
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -111,7 +123,7 @@ impl Managers {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Known {
     /// Whose order it is.
     node: String,
@@ -120,11 +132,15 @@ struct Known {
     order: Vec<String>,
     /// Place in the order.
     used: usize,
+    /// Other addresses that lead to managers.
+    detours: Vec<String>,
+    /// The one of them that is used instead, until a manager answers at its own address.
+    detour: Option<String>,
 }
 
 impl Known {
     fn new(node: &str, managers: Vec<ManagerPeer>) -> Self {
-        let mut known = Self { node: node.to_owned(), managers: Vec::new(), order: Vec::new(), used: 0 };
+        let mut known = Self { node: node.to_owned(), ..Self::default() };
         known.set(managers);
         known
     }
@@ -142,16 +158,28 @@ impl Known {
             hasher.finish()
         });
         self.managers = managers;
+        self.keep_detours(self.detours.clone());
         self.used = 0;
         used.iter().for_each(|addr| self.take(addr));
     }
 
+    /// A manager's own address is forgotten with that manager. A node that manages has none: when it goes on alone, one would
+    /// lead it back to the others.
+    fn keep_detours(&mut self, mut detours: Vec<String>) {
+        for manager in self.managers.iter().filter(|manager| !manager.node_id.is_empty()) {
+            detours.retain(|addr| *addr != manager.addr && manager.node_id != self.node);
+        }
+        self.detours = detours;
+    }
+
     fn used(&self) -> Option<String> {
-        self.order.get(self.used).cloned()
+        self.detour.as_ref().or(self.order.get(self.used)).cloned()
     }
 
     fn take(&mut self, addr: &str) {
-        self.used = self.order.iter().position(|known| known == addr).unwrap_or(self.used);
+        let place = self.order.iter().position(|known| known == addr);
+        self.used = place.unwrap_or(self.used);
+        self.detour = self.detours.iter().find(|known| place.is_none() && known.as_str() == addr).cloned();
     }
 
     /// Goes on to the next; who was in use.
@@ -163,12 +191,13 @@ impl Known {
 
     fn in_turn(&self) -> Vec<String> {
         let (before, after) = self.order.split_at(self.used);
-        [after, before].concat()
+        let detours = self.detours.iter().filter(|addr| !self.order.contains(addr));
+        after.iter().chain(before).chain(detours).cloned().collect()
     }
 
     /// The first, if another is in use.
     fn better(&self) -> Option<String> {
-        self.order.first().filter(|_| self.used > 0).cloned()
+        self.order.first().filter(|_| self.used > 0 || self.detour.is_some()).cloned()
     }
 }
 
@@ -259,5 +288,23 @@ mod tests {
         managers.find().await;
         assert_eq!(managers.lock().used(), Some(answers));
         serving.abort();
+    }
+
+    #[test]
+    fn a_worker_asks_last_where_it_has_joined_unless_that_was_a_managers_own_address() {
+        let named = |id: &str| vec![ManagerPeer { node_id: id.into(), addr: format!("{id}:1") }];
+        let mut known = Known::new("node", managers(&["balancer:1", "a:1"]));
+        known.keep_detours(known.in_turn());
+        known.take("balancer:1");
+        known.set(named("a"));
+        known.fail();
+        assert_eq!(known.used().as_deref(), Some("balancer:1"));
+        assert_eq!(known.better().as_deref(), Some("a:1"));
+        known.set(named("b"));
+        assert_eq!(known.in_turn(), ["b:1", "balancer:1"]);
+        // It is promoted.
+        known.set(named("node"));
+        assert_eq!(known.in_turn(), ["node:1"]);
+        assert_eq!(known.used().as_deref(), Some("node:1"));
     }
 }

@@ -179,3 +179,29 @@ async fn a_manager_goes_on_alone_whose_log_ends_before_it_has_joined() {
     assert_eq!(listed.role(), NodeRole::Manager);
     late.service("web").await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_comes_back_by_the_address_at_which_it_has_joined() {
+    let (manager, mut worker) = (TestNode::start("manager"), TestNode::start("worker"));
+    manager.init().await;
+    let forwarded = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (remote_addrs, behind) = (vec![forwarded.local_addr().unwrap().to_string()], manager.addr.clone());
+    let forwarding = tokio::spawn(async move {
+        while let Ok((mut client, _)) = forwarded.accept().await {
+            let mut server = tokio::net::TcpStream::connect(behind.as_str()).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let (listen_addr, token) = (worker.addr.clone(), manager.tokens().await.0);
+    let request = skep_cluster::api::JoinRequest { listen_addr, token, remote_addrs, ..Default::default() };
+    worker.client().await.join(request).await.unwrap();
+    let knows = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
+    eventually("the manager's own address", || async { knows().await?.contains(&manager.addr).then_some(()) }).await;
+    worker.stop().await.unwrap();
+    // From where the worker is, nobody answers at the address that it was told. Only a new session tells it again.
+    change_files(&worker, |text| text.replace(&manager.addr, "127.0.0.1:1"));
+    worker.run();
+    let knows = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
+    eventually("a new session", || async { knows().await?.contains(&manager.addr).then_some(()) }).await;
+    forwarding.abort();
+}
