@@ -32,6 +32,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let builder = secret.iter().fold(builder, |builder, name| builder.bytes(format!("{name}.data")));
     // As large as they are, they are not copied.
     let builder = builder.bytes(".skep.v1.LayerPart.data");
+    // Each has kilobytes, which every other kind in their places would take, too: each of a network's endpoints, for one.
+    let large = ["Assignment.item.task", "Object.object.service", "Object.object.task"];
+    let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
     builder.compile_fds(descriptors)?;
     Ok(())
 }

@@ -53,7 +53,7 @@ pub(super) async fn control() -> (ControlService, Arc<MemoryStore>) {
         object::Object::Network(Network { id: id.into(), spec: Some(spec), ipam, vni: 1, ..Network::default() })
     };
     let of_service = |id: &str, spec: ServiceSpec| {
-        object::Object::Service(Service { id: id.into(), spec: Some(spec), ..Service::default() })
+        object::Object::Service(Box::new(Service { id: id.into(), spec: Some(spec), ..Service::default() }))
     };
     let mut published = service("published", &[]);
     let port = PortConfig { target_port: 80, published_port: 80, ..PortConfig::default() };

@@ -475,7 +475,7 @@ impl View {
         match object {
             object::Object::Cluster(o) => put(&mut self.clusters, Cluster::from(o), |o| &o.id),
             object::Object::Node(o) => self.insert_node(Node::from(o)),
-            object::Object::Service(o) => self.insert_service(Service::from(o)),
+            object::Object::Service(o) => self.insert_service(Service::from(*o)),
             object::Object::Network(o) => {
                 let object = Network::from(o);
                 self.networks.put(object.id.clone(), object);
@@ -485,7 +485,7 @@ impl View {
                 let object = Blob::from(o);
                 self.blobs.put(object.id.clone(), object);
             }
-            object::Object::Task(o) => self.insert_task(Task::from(o)),
+            object::Object::Task(o) => self.insert_task(Task::from(*o)),
         }
     }
 

@@ -47,7 +47,7 @@ impl From<Assignment> for api::Assignment {
     fn from(given: Assignment) -> Self {
         Self {
             item: Some(match given {
-                Assignment::Task(task) => Item::Task(Arc::unwrap_or_clone(task).into()),
+                Assignment::Task(task) => Item::Task(Box::new(Arc::unwrap_or_clone(task).into())),
                 Assignment::Network(network) => Item::Network(Arc::unwrap_or_clone(network).into()),
                 Assignment::Endpoint(endpoint) => Item::Endpoint(Arc::unwrap_or_clone(endpoint).into()),
                 Assignment::Service(service) => Item::Service(Arc::unwrap_or_clone(service).into()),
@@ -60,7 +60,7 @@ impl From<Assignment> for api::Assignment {
 /// `None` of one that is empty: a newer release knows more kinds.
 fn assignment(given: api::Assignment) -> Option<Assignment> {
     Some(match given.item? {
-        Item::Task(task) => Assignment::Task(Arc::new(task.into())),
+        Item::Task(task) => Assignment::Task(Arc::new((*task).into())),
         Item::Network(network) => Assignment::Network(Arc::new(network.into())),
         Item::Endpoint(endpoint) => Assignment::Endpoint(Arc::new(endpoint.into())),
         Item::Service(service) => Assignment::Service(Arc::new(service.into())),
@@ -80,7 +80,7 @@ impl From<Change> for api::AssignmentChange {
 /// The key alone, as a removal says it.
 fn named(key: AssignmentKey) -> api::Assignment {
     let item = match key {
-        AssignmentKey::Task(id) => Item::Task(api::Task { id: id.into(), ..api::Task::default() }),
+        AssignmentKey::Task(id) => Item::Task(Box::new(api::Task { id: id.into(), ..api::Task::default() })),
         AssignmentKey::Network(id) => {
             Item::Network(api::AssignedNetwork { id: id.into(), ..api::AssignedNetwork::default() })
         }
@@ -197,5 +197,11 @@ mod tests {
         let change = |remove| api::AssignmentChange { remove, assignment: Some(api::Assignment { item: None }) };
         let changes = vec![change(false), change(true), api::AssignmentChange::default()];
         assert_eq!(Batch::from(api::AssignmentsMessage { changes, ..Default::default() }).changes, []);
+    }
+
+    #[test]
+    fn small_objects_do_not_take_the_room_of_a_task() {
+        let sizes = [size_of::<api::AssignmentChange>(), size_of::<api::StoreAction>()];
+        assert!(sizes.iter().all(|size| *size < size_of::<api::Task>() / 2), "{sizes:?}");
     }
 }

@@ -206,7 +206,7 @@ macro_rules! object {
     ($($name:ident)*) => {$(
         impl From<$name> for api::object::Object {
             fn from(object: $name) -> Self {
-                Self::$name(object.into())
+                Self::$name(api::$name::from(object).into())
             }
         }
     )*};
