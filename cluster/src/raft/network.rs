@@ -133,7 +133,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
         let Self { peers, heard, appended } = self.clone();
-        Connection { peers, heard, target, addr: node.addr.clone(), appended, has_delivered: false }
+        Connection { peers, heard, target, addr: node.addr.clone(), appended, has_delivered: false, confirmed: None }
     }
 }
 
@@ -147,6 +147,8 @@ pub(super) struct Connection {
     appended: watch::Receiver<Option<LogId<RaftId>>>,
     /// The last message had entries, and the member has taken them.
     has_delivered: bool,
+    /// Up to here the member has said that it has the log.
+    confirmed: Option<LogId<RaftId>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -285,6 +287,19 @@ impl RaftNetwork<TypeConfig> for Connection {
         let limit = if rpc.entries.is_empty() { option.hard_ttl() } else { option.hard_ttl() * 10 };
         let answer = self.call(Method::Append, &rpc, rpc.entries.len(), limit).await;
         self.has_delivered = !rpc.entries.is_empty() && matches!(answer, Ok(AppendEntriesResponse::Success));
+        match &answer {
+            Ok(AppendEntriesResponse::Success) => {
+                self.confirmed = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+            }
+            Ok(AppendEntriesResponse::Conflict) if rpc.prev_log_id <= self.confirmed => {
+                self.confirmed = None;
+                tracing::warn!(
+                    addr = self.addr.as_str(),
+                    "a manager has lost changes that it had, as if its disk was put back from a copy: they are sent again"
+                );
+            }
+            _ => {}
+        }
         answer
     }
 

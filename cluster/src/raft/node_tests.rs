@@ -233,12 +233,15 @@ async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
 }
 
 async fn three(directory: &TempDir) -> [TestMember; 3] {
-    let root = new_root(SystemTime::now()).unwrap();
-    let first = member(directory, &root, "a", listener().await).await;
+    three_of(directory, &new_root(SystemTime::now()).unwrap()).await
+}
+
+async fn three_of(directory: &TempDir, root: &RootKey) -> [TestMember; 3] {
+    let first = member(directory, root, "a", listener().await).await;
     first.node.initialize().await.unwrap();
     first.leads().await;
-    let second = member(directory, &root, "b", listener().await).await;
-    let third = member(directory, &root, "c", listener().await).await;
+    let second = member(directory, root, "b", listener().await).await;
+    let third = member(directory, root, "c", listener().await).await;
     for other in [&second, &third] {
         let (node_id, addr) = (other.node.settings.node_id.clone(), other.node.settings.addr.clone());
         first.node.add_member(other.node.id(), Node { node_id, addr }).await.unwrap();
@@ -518,4 +521,39 @@ async fn who_comes_with_the_log_of_another_raft_has_to_begin_anew() {
     new.write(0..1).await;
     new.stop().await;
     old.stop().await;
+}
+
+/// A copy of the files of a member that writes nothing now.
+fn copy_of(member: &TestMember) -> TempDir {
+    let (copy, settings) = (tempfile::tempdir().unwrap(), &member.node.settings);
+    let dir = copy.path().join(&settings.node_id);
+    std::fs::create_dir(&dir).unwrap();
+    for file in std::fs::read_dir(&settings.dir).unwrap().map(Result::unwrap) {
+        std::fs::copy(file.path(), dir.join(file.file_name())).unwrap();
+    }
+    copy
+}
+
+/// The member, started again at its address with the files in `copy`.
+async fn put_back(running: TestMember, copy: &TempDir, root: &RootKey) -> TestMember {
+    let (name, addr) = (running.node.settings.node_id.clone(), running.node.settings.addr.clone());
+    running.stop().await;
+    member(copy, root, &name, TcpListener::bind(addr).await.unwrap()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_is_put_back_from_a_copy_catches_up() {
+    let (directory, root) = (tempfile::tempdir().unwrap(), new_root(SystemTime::now()).unwrap());
+    let [first, second, third] = three_of(&directory, &root).await;
+    first.write(0..1).await;
+    third.has_tasks(1).await;
+    let copy = copy_of(&third);
+    first.write(1..60).await;
+    third.has_tasks(60).await;
+    let third = put_back(third, &copy, &root).await;
+    third.has_tasks(60).await;
+    second.stop().await;
+    first.write(60..61).await;
+    first.stop().await;
+    third.stop().await;
 }
