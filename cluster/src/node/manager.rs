@@ -330,7 +330,7 @@ async fn lead(
 
 /// Makes sure that the view is whole, and that the swarm's first objects are in it.
 ///
-/// Whole means: what lies before an entry of this very term of office is applied. openraft lets a leader that was
+/// Whole means: what lies before an entry of this very term of office is applied. openraft lets a lone leader that was
 /// restarted go on without an election, and then holds a state for current that has nothing of the log yet.
 async fn prepare(
     raft: &Arc<RaftNode>,

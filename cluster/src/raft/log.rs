@@ -90,6 +90,14 @@ impl Log {
         memory.vote.is_none() && memory.purged.is_none() && memory.entries.is_empty()
     }
 
+    /// If `own` was the leader, it is from now on one that has only voted for itself. For before raft starts.
+    pub(super) fn forget_victory(&self, own: RaftId) {
+        let mut memory = self.memory.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(vote) = memory.vote.as_mut().filter(|vote| vote.leader_id.node_id == own) {
+            vote.committed = false;
+        }
+    }
+
     /// The newest entry there is or was.
     pub(super) fn last_log_id(&self) -> Option<LogId<RaftId>> {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);

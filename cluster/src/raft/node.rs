@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError as CoreError};
-use openraft::{Config, Raft, RaftMetrics, ServerState, SnapshotPolicy};
+use openraft::{Config, Raft, RaftMetrics, ServerState, SnapshotPolicy, StorageHelper};
 use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -139,7 +139,8 @@ impl RaftNode {
         let path = dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
         let log = log.behind(&snapshot);
-        let machine = Machine::new(snapshot, &path, room.clone(), agreed)?;
+        let mut machine = Machine::new(snapshot, &path, room.clone(), agreed)?;
+        resign(id, log.clone(), &mut machine).await?;
         let (views, kept) = (machine.watch(), machine.snapshots());
         let heard = Heard::new(clock.clone(), settings.timing);
         let network = Network::new(settings.peers.clone(), heard.clone(), log.appended());
@@ -423,6 +424,17 @@ impl Drop for Submitted {
     fn drop(&mut self) {
         self.all.fetch_sub(self.bytes, Ordering::SeqCst);
     }
+}
+
+/// openraft lets a leader that is started again go on in its term. If its files are an older copy, it then gives other entries the
+/// numbers of committed ones, and the followers take them for those that they have. So it has to be elected anew, unless it is alone.
+async fn resign(id: RaftId, mut log: Log, machine: &mut Machine) -> Result<(), RaftError> {
+    let known = StorageHelper::<TypeConfig, _, _>::new(&mut log, machine).get_membership().await;
+    let known = known.map_err(|error| RaftError::Core(error.to_string()))?;
+    if known.effective().voter_ids().any(|voter| voter != id) {
+        log.forget_victory(id);
+    }
+    Ok(())
 }
 
 fn config(settings: &RaftSettings) -> Result<Config, RaftError> {

@@ -336,8 +336,7 @@ async fn a_member_finds_its_state_in_snapshot_and_log() {
     again.stop().await;
 }
 
-/// What a leader has to get round before it acts: restarted, openraft goes on leading without an election, and its read
-/// barrier then lets through a state that has nothing of the log.
+/// What a leader has to get round before it acts: restarted, it leads with a state that has nothing of the log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_was_restarted_knows_its_state_by_an_entry_of_its_own() {
     let directory = tempfile::tempdir().unwrap();
@@ -358,12 +357,10 @@ async fn a_leader_that_was_restarted_knows_its_state_by_an_entry_of_its_own() {
     let second = member(&directory, &root, "b", TcpListener::bind(addr).await.unwrap()).await;
     second.takes_nothing.store(true, Ordering::Relaxed);
     let first = member(&directory, &root, "a", TcpListener::bind(own).await.unwrap()).await;
-    let barrier = async { while first.node.read_barrier().await.is_err() {} };
-    tokio::time::timeout(LIMIT, barrier).await.unwrap();
-    assert!(
-        first.node.view().tasks().size() < 50,
-        "openraft has learnt it: the leader's own entry is not needed any more"
-    );
+    // So that the other is not elected.
+    first.is_cut_off.store(true, Ordering::Relaxed);
+    first.leads().await;
+    assert!(first.node.view().tasks().size() < 50);
     let refused = first.node.propose(Vec::new()).await.unwrap_err();
     assert!(matches!(refused, ProposeError::NoQuorum), "{refused}");
 
@@ -556,4 +553,22 @@ async fn a_follower_that_is_put_back_from_a_copy_catches_up() {
     first.write(60..61).await;
     first.stop().await;
     third.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_is_put_back_from_a_copy_follows_those_who_know_more() {
+    let (directory, root) = (tempfile::tempdir().unwrap(), new_root(SystemTime::now()).unwrap());
+    let [first, second, third] = three_of(&directory, &root).await;
+    first.write(0..1).await;
+    let copy = copy_of(&first);
+    first.write(1..5).await;
+    second.has_tasks(5).await;
+    third.has_tasks(5).await;
+    let first = put_back(first, &copy, &root).await;
+    let refused = first.node.propose(Vec::new()).await.unwrap_err();
+    assert!(matches!(refused, ProposeError::NotLeader { .. }), "{refused}");
+    first.has_tasks(5).await;
+    for member in [first, second, third] {
+        member.stop().await;
+    }
 }

@@ -107,8 +107,7 @@ async fn all_managers_come_back_from_a_snapshot_in_which_they_were_none() {
     for node in &mut nodes {
         node.kill();
     }
-    // The leader goes on without an election, and at first hears of nobody: then its heartbeats are answered before
-    // the log is.
+    // The leader of before at first hears of nobody.
     nodes[0].run();
     tokio::time::sleep(Duration::from_secs(2)).await;
     nodes[1].run();
