@@ -77,6 +77,13 @@ impl Elections {
         if hears_of_none && candidate.last_log_id >= self.log.last_log_id() { Answer::Yes } else { Answer::No }
     }
 
+    /// Whether that very member answers where `node` says. The question changes nothing there.
+    pub(super) async fn finds(&self, member: RaftId, node: &Node) -> bool {
+        let connection = self.network.clone().new_client(member, node).await;
+        let answer = connection.pre_vote(PreVote { last_log_id: None }, self.timing.follower()).await;
+        !matches!(answer, Answer::Gone | Answer::Silent)
+    }
+
     /// Leads, follows or stands, until openraft stops.
     pub(super) async fn run(self) {
         while let Ok(pause) = self.turn().await {

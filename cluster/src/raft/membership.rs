@@ -50,6 +50,11 @@ pub(crate) enum MembershipError {
     /// The number has been in use before, in this raft or in one that it has replaced.
     #[error("this manager's raft id was removed from the swarm: delete its swarm directory and join it again")]
     Removed,
+    /// Two machines are the same member.
+    #[error(
+        "this manager still answers at {0}: if this machine is a copy, stop its agent and delete its swarm directory"
+    )]
+    Twice(String),
     /// Nobody would be left.
     #[error("the last manager cannot be removed")]
     Last,
@@ -89,7 +94,8 @@ impl RaftNode {
             self.drop_member(member.raft_id).await?;
         }
         let known = self.members().into_iter().find(|m| m.raft_id == raft_id);
-        if known.as_ref().is_some_and(|member| member.addr != node.addr) {
+        if let Some(before) = known.as_ref().filter(|member| member.addr != node.addr) {
+            self.refuse_copy(before, &node.addr).await?;
             // It has moved. Messages name the member that they are meant for, so that nobody is taken for another.
             self.change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
@@ -267,6 +273,16 @@ impl RaftNode {
                 Err(unreachable(crate::wire::explain(&status)))
             }
         }
+    }
+
+    /// A copy of a member's machine believes that it has moved to `addr`, and would take the place of the one that runs.
+    async fn refuse_copy(&self, member: &Member, addr: &str) -> Result<(), MembershipError> {
+        let before = Node { node_id: member.node_id.clone(), addr: member.addr.clone() };
+        let stays = match member.raft_id == self.id {
+            true => addr != self.settings.addr,
+            false => self.elections.finds(member.raft_id, &before).await,
+        };
+        if stays { Err(MembershipError::Twice(before.addr)) } else { Ok(()) }
     }
 
     /// Only members are sent entries: what another has may be from before the swarm was made anew, of a state too old to

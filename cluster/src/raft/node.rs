@@ -109,7 +109,7 @@ pub(crate) struct RaftNode {
     pub(super) heard: Heard,
     views: watch::Receiver<Arc<View>>,
     leadership: watch::Receiver<Leadership>,
-    elections: Elections,
+    pub(super) elections: Elections,
     helpers: [JoinHandle<()>; 3],
 }
 

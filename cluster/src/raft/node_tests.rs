@@ -572,3 +572,22 @@ async fn a_leader_that_is_put_back_from_a_copy_follows_those_who_know_more() {
         member.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_does_not_take_the_place_of_a_member_that_runs() {
+    let (directory, root) = (tempfile::tempdir().unwrap(), new_root(SystemTime::now()).unwrap());
+    let [first, second, third] = three_of(&directory, &root).await;
+    first.write(0..1).await;
+    third.has_tasks(1).await;
+    for original in [&first, &third] {
+        let (files, node_id) = (copy_of(original), original.node.settings.node_id.clone());
+        let copy = member(&files, &root, &node_id, listener().await).await;
+        let moved = Node { node_id, addr: copy.node.settings.addr.clone() };
+        let refused = first.node.add_member(copy.node.id(), moved).await.unwrap_err();
+        assert!(matches!(refused, MembershipError::Twice(_)), "{refused}");
+        copy.stop().await;
+    }
+    for member in [first, second, third] {
+        member.stop().await;
+    }
+}
