@@ -402,7 +402,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let registered = self.shared.nodes.make(vec![caller.node_id.clone()], move |node| {
             set_state(node, NodeState::Ready, "", now_ns);
             if let Some(addr) = addr {
-                node.status.addr = addr.ip().to_canonical().to_string();
+                node.status.addr = node.shown_address(addr.ip().to_canonical()).to_string();
             }
             if request.description.is_some() {
                 node.description.clone_from(&request.description);

@@ -1,6 +1,6 @@
 //! A machine of the swarm.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::{
     Annotations, ManagerStatus, Meta, NetworkId, NetworkReport, NodeAuthority, NodeAvailability, NodeDescription,
@@ -140,6 +140,12 @@ impl Node {
     /// The value of a label that its machine names.
     pub(crate) fn engine_label(&self, name: &str) -> Option<&str> {
         self.description.as_ref()?.engine_labels.get(name).map(String::as_str)
+    }
+
+    /// Its address for people, if it calls `from` there. A manager that calls itself over the loopback has the one that it advertises.
+    pub(crate) fn shown_address(&self, from: IpAddr) -> IpAddr {
+        let advertised = self.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
+        advertised.map(|addr| addr.ip()).filter(|ip| from.is_loopback() && !ip.is_loopback()).unwrap_or(from)
     }
 
     /// Where the other nodes send VXLAN. `None` where there is no such address: one node's wrong address must not stop

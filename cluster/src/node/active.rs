@@ -487,6 +487,7 @@ impl Active {
             Some(listener) => listener,
             None => bind(&state.listen_addr).await?,
         };
+        self.peers.take_shortcut(super::addresses::way_to_itself(&state));
         let parts = Parts {
             files: self.files.clone(),
             state,
@@ -508,6 +509,7 @@ impl Active {
     }
 
     async fn stop_manager(&self) {
+        self.peers.take_shortcut(None);
         let manager = self.manager.send_replace(None);
         if let Some(manager) = manager {
             manager.stop().await;

@@ -1,6 +1,6 @@
 //! Whether the machine still has the addresses at which the others reach this node, and which ones it has instead.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use super::setup::{Addresses, own_address};
 use super::state::{Own, State};
@@ -47,6 +47,18 @@ pub(super) fn for_nodes(state: &State) -> String {
         Ok(listen) if is_translated => listen.ip().to_string(),
         _ => state.data_path_addr.clone(),
     }
+}
+
+/// A manager's advertised address, if the machine has never had it, and where the manager is found from within: not every router that
+/// translates addresses sends a machine's packets back to it.
+pub(super) fn way_to_itself(state: &State) -> Option<(SocketAddr, SocketAddr)> {
+    let advertise: SocketAddr = state.advertise_addr.parse().ok()?;
+    let mut listen: SocketAddr = state.listen_addr.parse().ok()?;
+    if listen.ip().is_unspecified() {
+        let loopback = if listen.is_ipv4() { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { IpAddr::V6(Ipv6Addr::LOCALHOST) };
+        listen.set_ip(loopback);
+    }
+    (!state.own.advertise && !is_here(advertise.ip())).then_some((advertise, listen))
 }
 
 /// `outward` is the address from which the machine reaches the others now, `to_world` that of its default route.

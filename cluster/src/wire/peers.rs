@@ -10,6 +10,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -40,10 +41,14 @@ pub(crate) enum Lane {
 /// Makes the connection to an address.
 type Connect = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
 
+/// An address that leads to this machine from elsewhere only, and the one that is called in its place.
+type Shortcut = (SocketAddr, SocketAddr);
+
 /// One multiplexed connection for each address and purpose.
 pub struct Peers {
     connect: Box<Connect>,
     channels: Mutex<HashMap<(String, Lane), Channel>>,
+    shortcut: watch::Sender<Option<Shortcut>>,
 }
 
 impl std::fmt::Debug for Peers {
@@ -55,15 +60,26 @@ impl std::fmt::Debug for Peers {
 impl Peers {
     /// Connections that show the certificate in `tls`.
     pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
-        Self::over(move |addr| {
-            let tls = tls.clone();
-            lazy(addr, timing, clock.clone(), move || tls.current().client.clone())
-        })
+        let (shortcut, known) = watch::channel(None::<Shortcut>);
+        let peers = Self::over(move |addr| {
+            let (tls, known) = (tls.clone(), known.clone());
+            lazy(addr, timing, clock.clone(), move |target| {
+                let shortcut = *known.borrow();
+                let target = shortcut.filter(|(far, _)| *far == target).map_or(target, |(_, near)| near);
+                (target, tls.current().client.clone())
+            })
+        });
+        Self { shortcut, ..peers }
     }
 
     /// Connections that are made like this.
     pub(crate) fn over(connect: impl Fn(&str) -> Result<Channel, WireError> + Send + Sync + 'static) -> Self {
-        Self { connect: Box::new(connect), channels: Mutex::default() }
+        Self { connect: Box::new(connect), channels: Mutex::default(), shortcut: watch::Sender::new(None) }
+    }
+
+    /// New connections to the first address are made to the second.
+    pub(crate) fn take_shortcut(&self, shortcut: Option<Shortcut>) {
+        self.shortcut.send_replace(shortcut);
     }
 
     /// The connection to the manager at `addr`. It is made by its first request, whose error tells if it cannot be.
@@ -113,19 +129,20 @@ pub fn channel_with(
     clock: &Arc<dyn Clock>,
     config: Arc<ClientConfig>,
 ) -> Result<Channel, WireError> {
-    lazy(addr, timing, clock.clone(), move || config.clone())
+    lazy(addr, timing, clock.clone(), move |target| (target, config.clone()))
 }
 
+/// `way` says anew for each connection where `addr` is called, and how.
 fn lazy(
     addr: &str,
     timing: Timing,
     clock: Arc<dyn Clock>,
-    config: impl Fn() -> Arc<ClientConfig> + Send + 'static,
+    way: impl Fn(SocketAddr) -> (SocketAddr, Arc<ClientConfig>) + Send + 'static,
 ) -> Result<Channel, WireError> {
     let target = super::parse_address(addr, crate::DEFAULT_PORT)?;
     let (endpoint, limit) = (endpoint(target, timing)?, timing.connect());
     let connector = tower::service_fn(move |_: Uri| {
-        let (config, clock) = (config(), clock.clone());
+        let ((target, config), clock) = (way(target), clock.clone());
         async move {
             match clock.limit(limit, connect(target, config, MANAGER_NAME, 1)).await {
                 Ok(result) => result.map(TokioIo::new),

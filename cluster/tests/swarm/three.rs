@@ -417,3 +417,18 @@ async fn a_manager_of_old_that_is_promoted_before_it_returns_begins_anew() {
     assert_ne!(after, before);
     eventually("a write by both", || async { nodes[1].create_service("web", 0).await.ok() }).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manager_need_not_reach_the_address_that_it_advertises() {
+    let manager = TestNode::start("m1");
+    let request = InitRequest {
+        listen_addr: manager.addr.clone(),
+        advertise_addr: "198.51.100.7:2377".into(),
+        spec: Some(ClusterSpec::default()),
+        ..InitRequest::default()
+    };
+    manager.client().await.init(request).await.unwrap();
+    let id = manager.id().await;
+    let node = eventually("its own session", || async { manager.node(&id).await.filter(is_ready) }).await;
+    assert_eq!(node.status.unwrap().addr, "198.51.100.7");
+}
