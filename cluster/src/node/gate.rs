@@ -415,3 +415,25 @@ fn no_leader() -> Error {
 fn too_many() -> Status {
     Status::resource_exhausted("too many nodes without a certificate ask at once; try again in a few seconds")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_change_by_a_user_is_looked_at_for_parts_of_a_later_release() {
+        let lines = include_str!("../../proto/control.proto").lines();
+        let service = lines.skip_while(|line| *line != "service Control {").take_while(|line| *line != "}");
+        let calls: Vec<&str> = service.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).collect();
+        assert!(calls.contains(&"CreateService"));
+        // Field 2047 is 1.
+        let later = Bytes::from_static(&[0, 0, 0, 0, 3, 0xf8, 0x7f, 1]);
+        for call in calls {
+            let path = format!("/skep.v1.Control/{call}");
+            let looks =
+                ["Get", "List", "Watch", "ServiceLogs", "SaveSnapshot"].iter().any(|verb| call.starts_with(verb));
+            let does_without = looks || call.ends_with("Attachment") || is_streamed(&path);
+            assert_eq!(asks_for_more(&path, &later), !does_without, "{call}");
+        }
+    }
+}
