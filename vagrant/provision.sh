@@ -31,7 +31,7 @@ install_packages() {
 install_skep() {
     install -D -m 755 "$SOURCE/skep" "$DESTDIR/usr/local/bin/skep"
     local unit
-    for unit in skep-agent.service skep-api.service skep-api.socket; do
+    for unit in skep.service skep-agent.service skep-api.service skep-api.socket; do
         install -D -m 644 "$SOURCE/$unit" "$DESTDIR/etc/systemd/system/$unit"
     done
     # Files from /tmp bring its label along, and SELinux keeps systemd from running them.

@@ -17,6 +17,9 @@ pub(crate) enum Command {
     Df(Df),
     /// Get real time events from this machine and its swarm
     Events(Events),
+    /// Stop all containers until the next boot (for init systems)
+    #[command(hide = true)]
+    Halt,
     /// Display system-wide information
     Info(Info),
     /// Remove unused data

@@ -78,6 +78,7 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
         Command::System(system::Command::Info(args)) | Command::Info(args) => info::run(node, &args),
         Command::System(system::Command::Events(args)) | Command::Events(args) => events::run(node, &args),
         Command::System(system::Command::Df(args)) => df::run(node, &args),
+        Command::System(system::Command::Halt) => Ok(node.engine().halt_containers().map(|()| 0)?),
         Command::System(system::Command::Prune(args)) => prune::run(node, &args),
         Command::Version(args) => version::run(&args),
         Command::Completion(args) => completion::run(&args),
@@ -89,7 +90,6 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
         Command::Migrate(command) => migrate::dispatch(node, command),
         // Where it comes first, it has been read by itself.
         Command::Oci(_) => bail!("'oci' has flags of its own: it has to be the first word"),
-
         Command::Inspect(args) => inspect::run(node, &args),
 
         Command::Attach(args) => container::dispatch(node, OfContainer::Attach(args)),

@@ -61,6 +61,20 @@ impl Runtime {
         Ok(())
     }
 
+    /// Stops all containers at once because the machine goes down, each by its own signal and patience, and waits for them. No user
+    /// has stopped them: after the next boot their restart policies count.
+    ///
+    /// # Errors
+    /// The containers cannot be listed.
+    pub fn halt(&self) -> Result<()> {
+        let (ids, boot) = (self.ids()?, skep_common::procfs::boot_id());
+        let states = ids.iter().filter_map(|id| self.state(id).ok().flatten());
+        let mut shims: Vec<_> = states.filter(|state| state.boot_id == boot).filter_map(|state| state.shim).collect();
+        shims.retain(|shim| process::signal(*shim, libc::SIGTERM).is_ok());
+        shims.into_iter().for_each(|shim| shim.await_end(Duration::MAX));
+        Ok(())
+    }
+
     /// As [`Runtime::stop`], as a part of something else. Returns what was stopped; `None` where it did not run.
     pub(crate) fn end(&self, name_or_id: &str, options: &StopOptions) -> Result<Option<ContainerRecord>> {
         let signal = options.signal.as_deref().map(signal::parse).transpose()?;

@@ -111,3 +111,22 @@ fn a_service_has_started_when_its_program_runs_and_not_before() {
     node.skep(&["service", "update", "-d", "--entrypoint", "env", "db"]).ok();
     wait_running(node, "web", 1);
 }
+
+#[test]
+fn containers_are_stopped_with_their_machine_and_return_with_it() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let program = ["busybox", "sh", "-c", "trap 'sleep 0.2; exit 3' USR1; touch /up; sleep 100000 & wait"];
+    let policies = ["no", "unless-stopped"];
+    for name in policies {
+        let words = ["run", "-d", "--name", name, "--restart", name, "--stop-signal", "USR1", "--network", "none"];
+        node.skep(&[&words[..], &program].concat()).ok();
+        node.skep(&["exec", name, "sh", "-c", "until test -e /up; do sleep 0.1; done"]).ok();
+    }
+    let all = |format: &str| policies.map(|name| node.skep(&["inspect", "--format", format, name]).ok());
+    node.skep(&["system", "halt"]).ok();
+    assert_eq!(all("{{.State.Status}} {{.State.ExitCode}}"), policies.map(|_| "exited 3"));
+    node.reboot().unwrap();
+    assert_eq!(all("{{.State.Status}}"), ["exited", "running"]);
+    node.skep(&[&["rm", "-f"][..], &policies].concat()).ok();
+}

@@ -9,7 +9,7 @@ use std::process::Command;
 use skep_tests::{Finished, program, skep};
 
 /// What systemd is told of skep.
-const UNITS: [&str; 3] = ["skep-agent.service", "skep-api.service", "skep-api.socket"];
+const UNITS: [&str; 4] = ["skep.service", "skep-agent.service", "skep-api.service", "skep-api.socket"];
 
 fn vagrant() -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../vagrant")).canonicalize().unwrap()

@@ -26,6 +26,14 @@ impl Engine {
         Ok(self.runtime()?.stop(name_or_id, how)?)
     }
 
+    /// Stops all containers because the machine goes down: they return after the boot as their restart policies say.
+    ///
+    /// # Errors
+    /// They cannot be listed.
+    pub fn halt_containers(&self) -> Result<()> {
+        Ok(self.runtime()?.halt()?)
+    }
+
     /// Stops a container if it runs, and starts it. Returns what its user should know.
     ///
     /// # Errors
