@@ -255,6 +255,10 @@ impl Runtime {
                 RestartPolicy::No => false,
                 RestartPolicy::Always => before.status != Status::Created,
                 RestartPolicy::UnlessStopped => before.status != Status::Created && !before.stopped_by_user,
+                // A machine that goes down in order has the end on record, and has put off what follows from it.
+                policy @ RestartPolicy::OnFailure(_) if before.status == Status::Exited => {
+                    !before.stopped_by_user && restart_wanted(policy, before.exit_code, before.restart_count)
+                }
                 RestartPolicy::OnFailure(_) => before.status.is_active(),
             }
         };

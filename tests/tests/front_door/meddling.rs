@@ -117,7 +117,7 @@ fn containers_are_stopped_with_their_machine_and_return_with_it() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let program = ["busybox", "sh", "-c", "trap 'sleep 0.2; exit 3' USR1; touch /up; sleep 100000 & wait"];
-    let policies = ["no", "unless-stopped"];
+    let policies = ["no", "unless-stopped", "on-failure"];
     for name in policies {
         let words = ["run", "-d", "--name", name, "--restart", name, "--stop-signal", "USR1", "--network", "none"];
         node.skep(&[&words[..], &program].concat()).ok();
@@ -127,6 +127,6 @@ fn containers_are_stopped_with_their_machine_and_return_with_it() {
     node.skep(&["system", "halt"]).ok();
     assert_eq!(all("{{.State.Status}} {{.State.ExitCode}}"), policies.map(|_| "exited 3"));
     node.reboot().unwrap();
-    assert_eq!(all("{{.State.Status}}"), ["exited", "running"]);
+    assert_eq!(all("{{.State.Status}}"), ["exited", "running", "running"]);
     node.skep(&[&["rm", "-f"][..], &policies].concat()).ok();
 }
