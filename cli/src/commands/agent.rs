@@ -5,6 +5,10 @@
 
 mod beside;
 
+use std::ffi::OsStr;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::thread;
 use std::time::Duration;
 
@@ -30,17 +34,33 @@ pub(super) fn run(node: &Node, args: &Agent) -> Result<i32> {
     } else if args.api_group.is_some() || args.api_mode.is_some() {
         bail!("--api-group and --api-mode say who may use the API: ask for it with --api");
     }
+    // One that a command has started has only inherited it.
+    let systemd = std::env::var_os("NOTIFY_SOCKET").filter(|_| !args.exit_when_idle);
     let serving = Serving {
         registries: Box::new(|| PullOptions::for_environment(&context::environment())),
         time_scale: time_scale(),
         advertised: args.advertised.request().map_err(|error| anyhow!(error))?,
         exit_when_idle: args.exit_when_idle,
-        // The API ends with it.
-        stays: args.api,
+        // The API ends with it. And before systemd has started the next, a `swarm join` would start one of its own.
+        stays: args.api || systemd.is_some(),
         metrics: args.metrics.clone(),
+        started: Box::new(move || {
+            if let Some(Err(error)) = systemd.as_deref().map(say_ready) {
+                tracing::warn!(%error, "systemd is not told that the agent has started");
+            }
+        }),
     };
     context::serve(async { Ok(node.engine().serve_swarm(serving).await?) })?;
     Ok(0)
+}
+
+/// As sd_notify(3).
+fn say_ready(socket: &OsStr) -> std::io::Result<()> {
+    let address = match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
 }
 
 /// Gives the machine back what reading the command line took, and from time to time what a burst of work did.

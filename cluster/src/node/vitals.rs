@@ -10,6 +10,13 @@ use super::local::Standing;
 pub struct Vitals(pub(super) watch::Sender<Option<Standing>>);
 
 impl Vitals {
+    /// Waits until the agent answers at its socket, whatever the node is.
+    pub async fn started(&self) {
+        let mut standing = self.0.subscribe();
+        // The sender is this one's own.
+        standing.wait_for(Option::is_some).await.ok();
+    }
+
     /// Why this node does not do its whole part in a swarm; `None` if it does.
     pub fn hindrance(&self) -> Option<String> {
         let known = self.0.borrow().clone();

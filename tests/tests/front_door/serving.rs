@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -51,6 +52,26 @@ fn systemd_opens_the_socket_and_the_server_leaves_after_its_last_client() {
     assert!(socket.exists(), "it is systemd's");
     let host = format!("unix://{}", socket.display());
     finish(node.command(&["rm", &container]).env("DOCKER_HOST", host)).ok();
+}
+
+#[test]
+fn an_agent_of_systemd_says_when_it_answers_and_stays_for_the_next_swarm() {
+    let lab = Lab::without_images(1).unwrap();
+    let node = lab.node(1);
+    let socket = lab.directory().join("notify.sock");
+    let systemd = UnixDatagram::bind(&socket).unwrap();
+    systemd.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let mut agent = start(node.command(&["agent"]).env("NOTIFY_SOCKET", &socket)).unwrap();
+    let mut said = [0_u8; 16];
+    let length = systemd.recv(&mut said).unwrap();
+    assert_eq!(&said[..length], b"READY=1");
+    assert!(node.run_root.join("swarm/control.sock").exists());
+    for _ in 0..2 {
+        swarm::init(node);
+        node.skep(&["swarm", "leave", "--force"]).ok();
+    }
+    assert!(agent.is_running());
+    node.stop_agent();
 }
 
 /// The processes that serve a node's API.

@@ -41,6 +41,8 @@ pub struct Serving {
     pub stays: bool,
     /// Where its metrics are served; `None`: nowhere.
     pub metrics: Option<MetricsAddress>,
+    /// Called once it answers commands.
+    pub started: Box<dyn FnOnce() + Send>,
 }
 
 impl Engine {
@@ -81,6 +83,11 @@ impl Engine {
             vitals: Vitals::default(),
         };
         let mut beside = tokio::task::JoinSet::new();
+        let (vitals, started) = (config.vitals.clone(), serving.started);
+        beside.spawn(async move {
+            vitals.started().await;
+            started();
+        });
         beside.spawn(log::keep_short(log::path(self)));
         beside.spawn(start_waiting(runtime.clone()));
         beside.spawn(janitor(self.clone(), runtime, stirred));
