@@ -27,6 +27,10 @@ pub(super) fn run(node: &Node, args: &Agent) -> Result<i32> {
     node.engine().require_root()?;
     // Out of the session of whoever started it: a terminal that closes takes its session with it.
     nix::unistd::setsid().ok();
+    if args.exit_when_idle {
+        // A command has started it, and is soon over.
+        skep_runtime::kernel::cgroup::leave_callers_unit();
+    }
     skep_net::have_descriptors();
     keep_memory_small(PAUSE);
     if args.api {

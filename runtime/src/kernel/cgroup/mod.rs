@@ -40,6 +40,7 @@ pub(crate) use cover::Cover;
 pub(crate) use devices::{Rule, default_rules, device_node};
 pub(crate) use discover::{Hierarchy, Layout, hierarchies, unescape};
 pub use stats::{BlockTraffic, Stats, Usage};
+pub use systemd::leave_callers_unit;
 
 /// The cgroup of those who mind containers, beside the containers' own.
 const SHIMS: &str = "shims";

@@ -3,7 +3,8 @@
 //! systemd makes the scope's cgroup and knows its limits, so that they outlast a `systemctl daemon-reload`. What it has no word
 //! for is set in the files of the same cgroup, as for every other container.
 //!
-//! An ordinary user's own systemd is asked for a scope, too: for whoever is to make his containers' cgroups.
+//! An ordinary user's own systemd is asked for a scope, too: for whoever is to make his containers' cgroups. So is the machine's,
+//! for an agent that a command has started.
 
 use std::fs;
 use std::io;
@@ -205,7 +206,21 @@ fn await_arrival(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<(), Fa
 pub(super) fn enter_users_scope() -> Result<(), Failure> {
     // He is root here, and himself to systemd.
     let user = IdMap::of_users().outside(geteuid().as_raw()).ok_or(io::Error::from(io::ErrorKind::NotFound))?;
-    let mut bus = Bus::connect_to(Path::new(&format!("/run/user/{user}/systemd/private")), user, PATIENCE)?;
+    enter_scope(Bus::connect_to(Path::new(&format!("/run/user/{user}/systemd/private")), user, PATIENCE)?)
+}
+
+/// Has the machine's systemd, if there is one, take this process out of the session or the service that it was started from: it
+/// would be killed at their end.
+pub fn leave_callers_unit() {
+    if let Ok(bus) = Bus::connect_to(Path::new(DIRECT), geteuid().as_raw(), PATIENCE)
+        && let Err(failure) = enter_scope(bus)
+    {
+        tracing::warn!(%failure, "it stays in its caller's unit of systemd, and may end with that");
+    }
+}
+
+/// Asks for a scope of this process' own, and waits until it is there.
+fn enter_scope(mut bus: Bus) -> Result<(), Failure> {
     let own = process::own_id();
     let name = format!("{USUAL_PREFIX}-{}-{}.scope", own.pid, own.start_time);
     let mut body = Text::default();
