@@ -23,6 +23,13 @@ fn flushed_rules_are_back_with_the_next_command_of_any_kind() {
         node.skep(command).ok();
         assert!(get().unwrap().contains(&welcome("alpine")), "{command:?}");
     }
+    // An agent needs no command for it, nor a swarm.
+    node.start_agent().unwrap();
+    let socket = node.run_root.join("swarm/control.sock");
+    wait_until(Duration::from_secs(30), "the agent", || socket.metadata().map(drop).map_err(|error| error.to_string()));
+    node.namespace.tool(&["nft", "flush", "ruleset"]).unwrap();
+    wait_until(Duration::from_secs(30), "the rules", || get().map(drop).map_err(|error| format!("{error:?}")));
+    node.stop_agent();
     node.skep(&["rm", "-f", "web"]).ok();
 }
 

@@ -27,6 +27,9 @@ use crate::swarm::metrics::{self, Metrics, MetricsAddress};
 /// How often it is looked whether a network has come.
 const NETWORK_LOOK: Duration = Duration::from_secs(1);
 
+/// How often it is looked whether a node in no swarm has its rules.
+const RULES_LOOK: Duration = Duration::from_secs(2);
+
 /// How the agent works.
 pub struct Serving {
     /// Says anew for each pull how registries are to be asked.
@@ -90,6 +93,7 @@ impl Engine {
         });
         beside.spawn(log::keep_short(log::path(self)));
         beside.spawn(start_waiting(runtime.clone()));
+        beside.spawn(keep_rules(self.clone()));
         beside.spawn(janitor(self.clone(), runtime, stirred));
         if let Some(listener) = scraped {
             beside.spawn(metrics::serve(listener, Metrics { vitals: config.vitals.clone(), measures, pulled }));
@@ -110,5 +114,16 @@ async fn start_waiting(runtime: Runtime) {
             Err(error) => tracing::warn!(%error, "containers wait for networks of the swarm"),
         }
         tokio::time::sleep(NETWORK_LOOK).await;
+    }
+}
+
+/// Puts back flushed rules, as every command does, while the node is in no swarm: in one, all of the network is looked after.
+async fn keep_rules(engine: Engine) {
+    loop {
+        tokio::time::sleep(RULES_LOOK).await;
+        if !engine.is_in_swarm() {
+            let engine = engine.clone();
+            aside(move || engine.runtime().map(drop)).await.ok();
+        }
     }
 }
