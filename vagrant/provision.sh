@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes a CentOS 8 machine ready for skep: packages, binary, modules, sysctls, firewall, agent.
+# Makes a machine with systemd, such as CentOS 8, ready for skep: packages, binary, modules, sysctls, firewall, agent.
 #
 # Run as root, again and again if need be. With DESTDIR set, files go below that directory and nothing of the running
 # machine is touched: for building images, and for tests.
@@ -25,6 +25,7 @@ use_the_vault() {
 install_packages() {
     here || return 0
     # skep needs none of these; they are for looking at what it does.
+    command -v dnf >/dev/null || return 0
     dnf install -q -y iproute ipvsadm nftables tcpdump bind-utils curl bash-completion
 }
 
@@ -145,5 +146,5 @@ open_firewall
 start_agent
 if here; then
     skep --version
-    echo "ready: skep swarm init --advertise-addr $(hostname -I | awk '{print $NF}')"
+    echo "ready: skep swarm init --advertise-addr $(hostname -I | tr ' ' '\n' | grep -F . | tail -n 1)"
 fi

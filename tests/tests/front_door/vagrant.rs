@@ -158,6 +158,15 @@ fn the_firewall_of_the_running_machine_is_opened_and_loaded() {
 }
 
 #[test]
+fn a_machine_without_dnf_does_without_the_packages() {
+    let script = fs::read_to_string(vagrant().join("provision.sh")).unwrap();
+    let (functions, _) = script.split_once("\nuse_the_vault\n").unwrap();
+    let mut bash = Command::new("/bin/bash");
+    bash.arg("-c").arg(format!("{functions}\ninstall_packages")).env_remove("DESTDIR").env("PATH", "/nowhere");
+    program::run(&mut bash).unwrap().ok();
+}
+
+#[test]
 fn the_vagrantfile_is_valid() {
     let text = fs::read_to_string(vagrant().join("Vagrantfile")).unwrap();
     for file in UNITS.into_iter().chain(["provision.sh"]) {
