@@ -100,6 +100,22 @@ END
     sysctl -q --system
 }
 
+# A file of systemd-networkd that matches widely (`Type=ether`, `Name=*`) has it take containers off their bridges. The first match counts.
+# `br-*` is left out: the machine's own bridges may be called so.
+keep_networkd_away() {
+    mkdir -p "$DESTDIR/etc/systemd/network"
+    cat >"$DESTDIR/etc/systemd/network/00-skep.network" <<'END'
+[Match]
+Name=skep0 skep_gwbridge skv*
+
+[Link]
+Unmanaged=yes
+END
+    if here && systemctl is-active -q systemd-networkd; then
+        networkctl reload || echo "provision: restart systemd-networkd" >&2
+    fi
+}
+
 # 2377/tcp: managers (mTLS). 7946/tcp: images between nodes (mTLS). 4789/udp: VXLAN between nodes. Nothing else is opened:
 # published ports are translated before firewalld sees them, and containers live in a zone that may do what they do.
 open_firewall() {
@@ -142,6 +158,7 @@ install_skep
 install_help
 load_modules
 set_sysctls
+keep_networkd_away
 open_firewall
 start_agent
 if here; then

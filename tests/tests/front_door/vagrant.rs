@@ -102,6 +102,8 @@ fn provisioning_puts_everything_in_place_and_may_be_repeated() {
     assert!(unit.contains("ExecStart=/usr/local/bin/skep agent\n") && unit.contains("KillMode=process\n"), "{unit}");
     let socket = fs::read_to_string(destination.join("etc/systemd/system/skep-api.socket")).unwrap();
     assert!(socket.contains("ListenStream=/run/skep/docker.sock\n"), "{socket}");
+    let links = fs::read_to_string(destination.join("etc/systemd/network/00-skep.network")).unwrap();
+    assert!(links.contains(" skv*\n") && links.contains("Unmanaged=yes\n"), "{links}");
     let modules = fs::read_to_string(destination.join("etc/modules-load.d/skep.conf")).unwrap();
     for module in ["overlay", "br_netfilter", "vxlan", "ip_vs", "ip_vs_rr", "nf_tables"] {
         assert!(modules.lines().any(|line| line == module), "{module} is missing:\n{modules}");
