@@ -212,7 +212,8 @@ impl Bus {
     fn greet(mut stream: UnixStream, user: u32, patience: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(patience))?;
         let user: String = user.to_string().bytes().map(|digit| format!("{digit:02x}")).collect();
-        stream.write_all(format!("\0AUTH EXTERNAL {user}\r\n").as_bytes())?;
+        // All at once, so that it has been read when the answer comes: systemd overlooks a short call that it reads with BEGIN.
+        stream.write_all(format!("\0AUTH EXTERNAL {user}\r\nBEGIN\r\n").as_bytes())?;
         let mut answer = Vec::new();
         while !answer.ends_with(b"\r\n") && answer.len() < 256 {
             let mut byte = [0];
@@ -222,7 +223,6 @@ impl Bus {
         if !answer.starts_with(b"OK") {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        stream.write_all(b"BEGIN\r\n")?;
         Ok(Self { stream, serial: 0 })
     }
 

@@ -62,6 +62,7 @@ pub(crate) fn serve(client: UnixStream, user: u32, hear: impl Fn(&[u8]) -> io::R
     client.read_line(&mut line)?;
     let digits: String = user.to_string().bytes().map(|digit| format!("{digit:x}")).collect();
     assert_eq!(line, format!("\0AUTH EXTERNAL {digits}\r\n"));
+    assert_eq!(client.buffer(), b"BEGIN\r\n", "later, it may come with a call, which systemd overlooks then");
     client.get_mut().write_all(b"OK 0\r\n")?;
     client.read_line(&mut line)?;
     let mut head = [0; 16];
