@@ -230,9 +230,15 @@ impl Linux {
                 let new = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
                 self.add_from_host(place, name, link, parent.sharing.driver().name(), &new)
             }
-            LinkKind::Vxlan { vni, port, local } => {
+            LinkKind::Vxlan { vni, port, local, checksums } => {
                 let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
-                let new = NewLink::Vxlan { vni: *vni, port: *port, local: *local, namespace: namespace.as_fd() };
+                let new = NewLink::Vxlan {
+                    vni: *vni,
+                    port: *port,
+                    local: *local,
+                    checksums: *checksums,
+                    namespace: namespace.as_fd(),
+                };
                 // Its packets leave through the host's namespace.
                 match self.add_from_host(place, name, link, "vxlan", &new) {
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => {

@@ -256,6 +256,8 @@ pub(crate) enum LinkKind {
         vni: u32,
         port: u16,
         local: Ipv4Addr,
+        /// Of UDP. They cover the addresses, and who translates those cannot correct a sealed one; a seal checks more anyway.
+        checksums: bool,
     },
     /// Seen, never planned.
     Other,

@@ -56,6 +56,9 @@ pub(crate) struct NodeRecord {
     pub(crate) marks: Marks,
     /// Local address of VXLAN packets; unspecified when the data-path address is not this host's.
     pub(crate) tunnel_address: Ipv4Addr,
+    /// What sealed packets have here in place of a data-path address that is translated. Of no use without the keys.
+    #[serde(skip)]
+    pub(crate) inner_address: Option<Ipv4Addr>,
     /// MTU of the link that holds the data-path address, in octets.
     pub(crate) underlay_mtu: u32,
     /// The ingress sandbox's address on the gateway bridge.

@@ -228,18 +228,19 @@ pub(crate) fn change(socket: &NetlinkSocket, before: &Sealing, wanted: &Sealing)
     Ok(())
 }
 
-/// What a node's keys come to: with whom it exchanges sealed packets, and which ones have to be.
-pub(crate) fn sealing(own: Ipv4Addr, port: u16, peers: Option<&[SealedPeer]>) -> Sealing {
+/// What a node's keys come to: with whom it exchanges sealed packets, and which ones have to be. The others know it as `own`;
+/// here its packets have the address `local`.
+pub(crate) fn sealing(own: Ipv4Addr, local: Ipv4Addr, port: u16, peers: Option<&[SealedPeer]>) -> Sealing {
     // What has to be sealed and cannot be stays here.
     let any = Course { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
     let mut sealing =
         Sealing { complete: peers.is_some(), associations: BTreeMap::new(), policies: [(any, None)].into() };
     for peer in peers.unwrap_or_default() {
-        let out = Way { from: own, to: peer.node, spi: spi(own, peer.outgoing.number) };
+        let out = Way { from: local, to: peer.node, spi: spi(own, peer.outgoing.number) };
         sealing.associations.insert(out, peer.outgoing.seal);
-        sealing.policies.insert(Course { from: own, to: peer.node, port }, Some(out.spi));
+        sealing.policies.insert(Course { from: local, to: peer.node, port }, Some(out.spi));
         for key in &peer.incoming {
-            let way = Way { from: peer.node, to: own, spi: spi(peer.node, key.number) };
+            let way = Way { from: peer.node, to: local, spi: spi(peer.node, key.number) };
             sealing.associations.insert(way, key.seal);
         }
     }

@@ -152,6 +152,8 @@ pub(crate) struct KernelLink {
     /// UDP port of a VXLAN link.
     pub(crate) port: Option<u16>,
     pub(crate) local: Option<Ipv4Addr>,
+    /// A VXLAN link sends checksums of UDP.
+    pub(crate) checksums: bool,
 }
 
 /// A route in the main table.
@@ -190,6 +192,7 @@ pub(crate) enum NewLink<'a> {
         vni: u32,
         port: u16,
         local: Ipv4Addr,
+        checksums: bool,
         namespace: BorrowedFd<'a>,
     },
 }
@@ -238,6 +241,7 @@ fn parse_link(message: LinkMessage) -> Option<KernelLink> {
         sharing: None,
         port: None,
         local: None,
+        checksums: false,
     };
     for attribute in message.attributes {
         match attribute {
@@ -263,6 +267,7 @@ fn parse_info(link: &mut KernelLink, info: LinkInfo) {
                     InfoVxlan::Id(vni) => link.vni = Some(vni),
                     InfoVxlan::Port(port) => link.port = Some(port),
                     InfoVxlan::Local(local) => link.local = Some(local),
+                    InfoVxlan::UDPCsum(checksums) => link.checksums = checksums,
                     _ => {}
                 }
             }
@@ -342,7 +347,7 @@ pub(crate) fn add_link(
                 Sharing::IpvlanL3s => ipvlan(IpVlanMode::L3S),
             }
         }
-        NewLink::Vxlan { vni, port, local, namespace } => {
+        NewLink::Vxlan { vni, port, local, checksums, namespace } => {
             let link = shaped(LinkVxlan::new(name, *vni), mac, mtu)
                 .port(*port)
                 .port_range(TUNNEL_PORTS.start, TUNNEL_PORTS.end)
@@ -350,7 +355,7 @@ pub(crate) fn add_link(
                 .proxy(true)
                 .l2miss(true)
                 .l3miss(true)
-                .udp_csum(true)
+                .udp_csum(*checksums)
                 .setns_by_fd(namespace.as_raw_fd());
             if local.is_unspecified() { link.build() } else { link.local(*local).build() }
         }

@@ -1,7 +1,7 @@
 //! The node's record: what is chosen here for an intent, and how others read it.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::Arc;
 
 use skep_common::files::load;
@@ -77,6 +77,7 @@ impl Net {
             version: state::VERSION,
             marks: state::assign_marks(before, &intent.services),
             tunnel_address,
+            inner_address: if tunnel_address.is_unspecified() { inner_address(&intent) } else { None },
             underlay_mtu,
             ingress_gateway_address: match ingress {
                 Some(_) => Some(held.map_or_else(|| mesh_address(state), Ok)?),
@@ -86,6 +87,17 @@ impl Net {
             mesh_entries: mesh_entries(&intent),
             intent,
         })
+    }
+}
+
+/// From which address the machine sends to the nodes on encrypted overlays. Connecting a datagram socket sends nothing.
+fn inner_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
+    let peer = intent.sealed.as_ref()?.first()?;
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect((peer.node, intent.data_path_port)).ok()?;
+    match socket.local_addr().ok()?.ip() {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
     }
 }
 

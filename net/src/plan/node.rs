@@ -52,8 +52,11 @@ fn add_overlays(state: &State, is_meant: impl Fn(&NetworkId) -> bool, plan: &mut
 /// With whom the node exchanges sealed packets: nobody, without an encrypted overlay.
 fn sealing(node: Option<&NodeRecord>) -> Sealing {
     let encrypts = |node: &&NodeRecord| node.intent.networks.iter().any(|network| network.encrypted);
-    match node.filter(encrypts).map(|node| &node.intent) {
-        Some(intent) => xfrm::sealing(intent.data_path_address, intent.data_path_port, intent.sealed.as_deref()),
+    match node.filter(encrypts) {
+        Some(NodeRecord { intent, inner_address, .. }) => {
+            let own = intent.data_path_address;
+            xfrm::sealing(own, inner_address.unwrap_or(own), intent.data_path_port, intent.sealed.as_deref())
+        }
         None => Sealing { complete: true, ..Sealing::default() },
     }
 }
@@ -75,7 +78,12 @@ fn overlay(
     // By the sender's MAC address, the mesh's tasks know over which balancer a client came in.
     let own = network.lb_address.filter(|_| network.ingress).unwrap_or(network.gateway);
     let bridge = Link { mac: Some(names::mac_of(own)), mtu: Some(mtu), ..Link::new(LinkKind::Bridge) };
-    let tunnel = LinkKind::Vxlan { vni: network.vni, port: node.intent.data_path_port, local: node.tunnel_address };
+    let tunnel = LinkKind::Vxlan {
+        vni: network.vni,
+        port: node.intent.data_path_port,
+        local: node.tunnel_address,
+        checksums: !network.encrypted,
+    };
     let tunnel = Link { mtu: Some(mtu), master: Some(names::OVERLAY_BRIDGE.to_owned()), ..Link::new(tunnel) };
     space.links.insert(names::OVERLAY_BRIDGE.to_owned(), bridge);
     space.links.insert(names::OVERLAY_VXLAN.to_owned(), tunnel);

@@ -128,6 +128,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
         version: state::VERSION,
         marks: state::assign_marks(before.and_then(|state| state.node.as_deref()), &intent.services),
         intent,
+        inner_address: None,
         tunnel_address: if choices.mostly(4) { HERE } else { Ipv4Addr::UNSPECIFIED },
         underlay_mtu: 1500,
         ingress_gateway_address: ingress.then_some(Ipv4Addr::new(172, 18, 0, 2)),

@@ -14,8 +14,8 @@ use crate::error::Error;
 use crate::files::NetPaths;
 use crate::ids::{NetworkId, SandboxId, ServiceId};
 use crate::intent::{
-    Balance, EndpointIntent, NetworkRef, NodeIntent, OverlayEndpoint, OverlayIntent, PortMapping, PublishedPort,
-    SandboxIntent, ServiceIntent,
+    Balance, EndpointIntent, NetworkRef, NodeIntent, NumberedSeal, OverlayEndpoint, OverlayIntent, PortMapping,
+    PublishedPort, SandboxIntent, Seal, SealedPeer, ServiceIntent,
 };
 use crate::ipv6::Ipv6Pool;
 use crate::model::{Firewall, Route};
@@ -127,6 +127,7 @@ fn state_with(backend: Backend) -> State {
         version: state::VERSION,
         marks: state::assign_marks(None, &intent.services),
         intent,
+        inner_address: None,
         tunnel_address: HERE,
         underlay_mtu: 1500,
         ingress_gateway_address: Some(Ipv4Addr::new(172, 18, 0, 2)),
@@ -200,7 +201,7 @@ fn only_endpoints_elsewhere_have_forwarding_and_neighbours() {
     assert_eq!(addresses, [IpAddr::from([10, 0, 1, 5]), IpAddr::from([10, 0, 1, 6])]);
     assert!(space.forwarding.values().all(|node| *node == THERE));
     assert_eq!(space.links["vxlan0"].mtu, Some(1450));
-    assert_eq!(space.links["vxlan0"].kind, LinkKind::Vxlan { vni: 4097, port: 4789, local: HERE });
+    assert_eq!(space.links["vxlan0"].kind, LinkKind::Vxlan { vni: 4097, port: 4789, local: HERE, checksums: true });
 }
 
 #[test]
@@ -570,4 +571,23 @@ fn clients_over_ipv6_are_not_led_into_an_internal_network() {
     };
     assert_eq!(published_on(false), ["0.0.0.0", "::"]);
     assert_eq!(published_on(true), ["0.0.0.0"]);
+}
+
+#[test]
+fn behind_a_translation_packets_are_sealed_by_the_address_that_they_have_here() {
+    let (mut state, inner) = (state_with(Backend::Nftables), Ipv4Addr::new(172, 31, 0, 5));
+    let key = NumberedSeal { number: 1, seal: Seal::default() };
+    let intent = &mut record_of(&mut state).intent;
+    intent.networks.iter_mut().for_each(|network| network.encrypted = true);
+    intent.sealed = Some(vec![SealedPeer { node: Ipv4Addr::new(198, 51, 100, 2), outgoing: key, incoming: vec![key] }]);
+    let sealing = |state: &State| planned(state).places[&Place::Host].sealing.clone().unwrap();
+    let direct = sealing(&state);
+    record_of(&mut state).inner_address = Some(inner);
+    let translated = sealing(&state);
+    assert!(translated.associations.keys().all(|way| way.from == inner || way.to == inner));
+    assert!(translated.policies.keys().any(|course| course.from == inner));
+    assert!(translated.policies.values().eq(direct.policies.values()), "the others know it by the same number");
+    let plan = planned(&state);
+    let mut links = plan.places.values().flat_map(|space| space.links.values());
+    assert!(!links.any(|link| matches!(link.kind, LinkKind::Vxlan { checksums: true, .. })));
 }
