@@ -15,7 +15,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     for file in files {
         println!("cargo:rerun-if-changed={file}");
     }
-    let descriptors = protox::compile(files, ["proto"])?;
+    let mut descriptors = protox::compile(files, ["proto"])?;
+    // The same on the wire, but with parts that are encoded once for all nodes (`src/api.rs`).
+    let calls = descriptors.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|service| &mut service.method);
+    for call in calls.filter(|call| call.output_type() == ".skep.v1.AssignmentsMessage") {
+        call.output_type = Some(".skep.v1.SplicedAssignments".to_owned());
+    }
     let pool = |directory| {
         Ok::<_, Box<dyn Error>>(DescriptorPool::from_file_descriptor_set(protox::compile(
             ["node.proto"],

@@ -4,6 +4,45 @@
 
 tonic::include_proto!("skep.v1");
 
+/// An [`AssignmentsMessage`] that has nothing but changes, encoded. Not `Arc<[u8]>`, whose memory a `Weak` would hold.
+pub(crate) type EncodedChanges = std::sync::Arc<Vec<u8>>;
+
+/// An [`AssignmentsMessage`] whose last changes are encoded already. To protobuf, messages in a row are one, with their lists joined.
+#[derive(Debug, Default)]
+pub struct SplicedAssignments {
+    /// For who receives it, all of it.
+    pub(crate) message: AssignmentsMessage,
+    /// What other nodes are sent, too.
+    pub(crate) shared: Vec<EncodedChanges>,
+}
+
+impl prost::Message for SplicedAssignments {
+    fn encode_raw(&self, buffer: &mut impl bytes::BufMut) {
+        prost::Message::encode_raw(&self.message, buffer);
+        for changes in &self.shared {
+            bytes::BufMut::put_slice(buffer, changes.as_slice());
+        }
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: prost::encoding::WireType,
+        buffer: &mut impl bytes::Buf,
+        context: prost::encoding::DecodeContext,
+    ) -> Result<(), prost::DecodeError> {
+        prost::Message::merge_field(&mut self.message, tag, wire_type, buffer, context)
+    }
+
+    fn encoded_len(&self) -> usize {
+        prost::Message::encoded_len(&self.message) + self.shared.iter().map(|changes| changes.len()).sum::<usize>()
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
+
 /// Shows everything but the data, wherever such a message is printed with what holds it.
 macro_rules! hide_data {
     ($($name:ident { $($field:ident)* })*) => {$(

@@ -163,7 +163,7 @@ async fn try_run(
                 worker.follow(&message);
                 config.session.send_replace(Some(message));
             }
-            message = next(&mut assignments) => worker.apply(&session_id, message?.into())?,
+            message = next(&mut assignments) => worker.apply(&session_id, message?.message.into())?,
         }
     }
 }

@@ -5,10 +5,33 @@ use std::collections::BTreeMap;
 use itertools::{EitherOrBoth, Itertools};
 
 use super::tables::{Table, Tables};
+use crate::api::{EncodedChanges, SplicedAssignments};
 use crate::model::{Assignment, AssignmentKey, Assignments, Batch, Change, NetworkId};
 
 /// What secrets and configs hold is sent in parts of about so many bytes: a message has its limit.
 const BLOB_BYTES_MAX: usize = 16 << 20;
+
+/// One message to a node.
+#[derive(Debug)]
+pub(crate) struct Parcel {
+    /// With the changes that are for this node alone.
+    pub(super) batch: Batch,
+    /// Those of its networks' tables, which follow.
+    shared: Vec<EncodedChanges>,
+}
+
+impl Parcel {
+    /// Whether it says what the node's networks are like.
+    pub(super) fn is_of_networks(&self) -> bool {
+        self.batch.complete || !self.shared.is_empty() || self.batch.changes.iter().any(Change::is_of_networks)
+    }
+}
+
+impl From<Parcel> for SplicedAssignments {
+    fn from(given: Parcel) -> Self {
+        Self { message: given.batch.into(), shared: given.shared }
+    }
+}
 
 /// What was sent to a node in this session.
 #[derive(Debug, Default)]
@@ -19,6 +42,8 @@ pub(crate) struct Sent {
     looked_at: u64,
     /// Of the networks that it carries, as it knows them.
     tables: BTreeMap<NetworkId, Table>,
+    /// Of its last message, held for the nodes that are told the same after it.
+    shared: Vec<EncodedChanges>,
     /// The number of the set that it knows.
     pub(crate) sequence: u64,
     /// There was more than a message may hold.
@@ -32,14 +57,15 @@ impl Sent {
     }
 
     /// Has the node's own assignments looked at next time though none has changed. What it reports itself concerns nobody,
-    /// and older versions of its tasks would stay in memory.
+    /// and older versions of its tasks would stay in memory. So would what it holds for others.
     pub(crate) fn refresh(&mut self) {
         self.looked_at = 0;
+        self.shared.clear();
     }
 
     /// What has to be sent so that the node knows all that `tables` say to it, or the first part of it; `None` if it
     /// does.
-    pub(crate) fn advance(&mut self, tables: &Tables, node_id: &str) -> Option<Batch> {
+    pub(crate) fn advance(&mut self, tables: &Tables, node_id: &str) -> Option<Parcel> {
         let mut changes = Vec::new();
         if self.has_more || self.looked_at == 0 || self.looked_at < tables.own_since(node_id) {
             changes = self.take_own(tables.own(node_id));
@@ -50,8 +76,8 @@ impl Sent {
             _ => None,
         });
         let carried = networks.filter_map(|id| Some((id.clone(), tables.table(id)?.clone()))).collect();
-        changes.extend(self.take_tables(carried));
-        self.batch(changes)
+        let shared = self.take_tables(carried, &mut changes);
+        self.parcel(changes, shared)
     }
 
     fn take_own(&mut self, mut own: Assignments) -> Vec<Change> {
@@ -71,22 +97,25 @@ impl Sent {
         changes
     }
 
-    fn take_tables(&mut self, tables: BTreeMap<NetworkId, Table>) -> Vec<Change> {
+    /// What is new in them. What goes with the networks that the node has left is added to `changes`.
+    fn take_tables(&mut self, tables: BTreeMap<NetworkId, Table>, changes: &mut Vec<Change>) -> Vec<EncodedChanges> {
         let left = self.tables.iter().filter(|(network, _)| !tables.contains_key(*network));
-        let mut changes: Vec<Change> = left.flat_map(|(_, table)| table.farewell()).collect();
-        changes.extend(tables.iter().flat_map(|(network, table)| table.news(self.tables.get(network))));
+        changes.extend(left.flat_map(|(_, table)| table.farewell()));
+        let news = tables.iter().filter_map(|(network, table)| table.news(self.tables.get(network))).collect();
         self.tables = tables;
-        changes
+        news
     }
 
-    fn batch(&mut self, changes: Vec<Change>) -> Option<Batch> {
+    fn parcel(&mut self, changes: Vec<Change>, shared: Vec<EncodedChanges>) -> Option<Parcel> {
         let first = self.is_empty();
-        if changes.is_empty() && !first {
+        if changes.is_empty() && shared.is_empty() && !first {
             return None;
         }
         let applies_to = self.sequence.to_string();
         self.sequence += 1;
-        Some(Batch { complete: first, applies_to, results_in: self.sequence.to_string(), changes })
+        self.shared.clone_from(&shared);
+        let batch = Batch { complete: first, applies_to, results_in: self.sequence.to_string(), changes };
+        Some(Parcel { batch, shared })
     }
 
     /// Leaves out secrets and configs that would make the message too large: their tasks wait for them anyway.
@@ -123,7 +152,7 @@ mod tests {
 
     fn step(sent: &mut Sent, own: Assignments) -> Option<Batch> {
         let changes = sent.take_own(own);
-        sent.batch(changes)
+        sent.parcel(changes, Vec::new()).map(|parcel| parcel.batch)
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::assignments::Sent;
 use super::pacing::Pacing;
 use super::sessions::Session;
 use super::tables::{Common, Concerned, Directory, Tables};
-use crate::api::{self, AssignmentsMessage, SessionMessage};
+use crate::api::{self, SessionMessage, SplicedAssignments};
 use crate::model::{Assignment, AssignmentKey, Batch, Change, Node, NodeId};
 
 /// What a node was sent is compared with what is now so often, though nothing concerns it.
@@ -171,7 +171,7 @@ pub(super) async fn send_assignments(
     node_id: NodeId,
     session: Session,
     version: u64,
-    sender: Sender<AssignmentsMessage>,
+    sender: Sender<SplicedAssignments>,
 ) {
     let mut news = session.news.subscribe();
     let mut sent = Sent::default();
@@ -209,14 +209,13 @@ pub(super) async fn send_assignments(
     }
 }
 
-fn message(sent: &mut Sent, tables: &Tables, node_id: &NodeId, session: &Session) -> Option<AssignmentsMessage> {
-    let batch = sent.advance(tables, node_id);
-    let is_of_networks = |batch: &&Batch| batch.complete || batch.changes.iter().any(Change::is_of_networks);
-    let part = batch.as_ref().filter(is_of_networks).map(|_| sent.sequence);
+fn message(sent: &mut Sent, tables: &Tables, node_id: &NodeId, session: &Session) -> Option<SplicedAssignments> {
+    let parcel = sent.advance(tables, node_id);
+    let part = parcel.as_ref().filter(|parcel| parcel.is_of_networks()).map(|_| sent.sequence);
     session.progress.send_modify(|progress| progress.tell(tables.view().version(), part));
-    let batch = batch?;
-    trace(&batch);
-    Some(batch.into())
+    let parcel = parcel?;
+    trace(&parcel.batch);
+    Some(parcel.into())
 }
 
 fn trace(batch: &Batch) {

@@ -28,8 +28,8 @@ use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
 use crate::api::{
-    self, AppliedRequest, AppliedResponse, AssignmentsMessage, AssignmentsRequest, DrainedRequest, DrainedResponse,
-    HeartbeatRequest, HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse,
+    self, AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse, HeartbeatRequest,
+    HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse, SplicedAssignments,
     TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
 };
 use crate::model::{
@@ -370,7 +370,7 @@ type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 #[tonic::async_trait]
 impl api::dispatcher_server::Dispatcher for Dispatcher {
     type SessionStream = MessageStream<SessionMessage>;
-    type AssignmentsStream = MessageStream<AssignmentsMessage>;
+    type AssignmentsStream = MessageStream<SplicedAssignments>;
 
     async fn session(&self, request: Request<SessionRequest>) -> Result<Response<Self::SessionStream>, Status> {
         let caller = caller(&request)?;

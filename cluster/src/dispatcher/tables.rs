@@ -8,7 +8,7 @@
 //! let mut directory = Directory::new(view);            when this manager begins to lead
 //! let concerned = directory.advance(newer_view);       after commits: who has to be told something
 //! let tables = directory.tables();                     a snapshot that all nodes share
-//! let batch = sent.advance(&tables, node_id);          for each of them that is in session: what it is sent, if anything
+//! let parcel = sent.advance(&tables, node_id);         for each of them that is in session: what it is sent, if anything
 //! ```
 //!
 //! **Invariant:** bringing a directory on costs what has changed, whatever else there is, and a node is concerned only by
@@ -16,12 +16,13 @@
 //! ([`Sent`](super::assignments::Sent)) is a snapshot, which shares all that has not changed since.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use prost::Message;
 use rpds::RedBlackTreeMapSync;
 
 use super::entries::{bare, entries, node_name, reach};
-use crate::api::ManagerPeer;
+use crate::api::{AssignmentsMessage, EncodedChanges, ManagerPeer};
 use crate::model::{
     AssignedNetwork, Assignment, AssignmentKey as Key, Assignments, BlobId, Change, IpamConfig, Network, NetworkId,
     NetworkKey, Node, NodeId, RootCa, Task, TaskId, TaskState, blob_references,
@@ -42,25 +43,20 @@ pub(crate) struct Table {
     steps: Arc<Steps>,
 }
 
-/// What has changed up to one version of a table, by the earlier one: those who carry a network know one of very few, as they are
-/// told together. The first of them finds it out for all.
+/// What has changed up to one version of a table, by the earlier one, if any: those who carry a network know one of very few, as they
+/// are told together. The first of them encodes it for all, and it is there for as long as one of them holds it.
 #[derive(Debug, Default)]
-struct Steps(Mutex<BTreeMap<u64, Arc<[Change]>>>);
+struct Steps(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
 
 impl Steps {
-    /// Of so many earlier versions it is kept: the latest.
-    const KEPT: usize = 4;
-
-    fn since(&self, version: u64, find: impl FnOnce() -> Arc<[Change]>) -> Arc<[Change]> {
+    fn since(&self, version: Option<u64>, find: impl FnOnce() -> Vec<Change>) -> EncodedChanges {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = lock().get(&version) {
-            return Arc::clone(known);
+        if let Some(known) = lock().get(&version).and_then(Weak::upgrade) {
+            return known;
         }
-        let (found, mut all) = (find(), lock());
-        all.insert(version, Arc::clone(&found));
-        if all.len() > Self::KEPT {
-            all.pop_first();
-        }
+        let changes = find().into_iter().map(Into::into).collect();
+        let found = Arc::new(AssignmentsMessage { changes, ..AssignmentsMessage::default() }.encode_to_vec());
+        lock().insert(version, Arc::downgrade(&found));
         found
     }
 }
@@ -94,16 +90,17 @@ impl Table {
         }
     }
 
-    /// What somebody has to hear who knows `known`, an earlier state of it or nothing.
-    pub(crate) fn news<'a>(&'a self, known: Option<&'a Self>) -> Vec<Change> {
-        let Some(known) = known else { return self.entries.values().cloned().map(Change::Put).collect() };
-        if known.version == self.version {
-            return Vec::new();
-        }
-        self.steps.since(known.version, || self.differences(known)).to_vec()
+    /// What somebody has to hear who knows `known`, an earlier state of it or nothing; `None` if nothing differs.
+    pub(crate) fn news(&self, known: Option<&Self>) -> Option<EncodedChanges> {
+        let news = match known {
+            Some(known) if known.version == self.version => return None,
+            Some(known) => self.steps.since(Some(known.version), || self.differences(known)),
+            None => self.steps.since(None, || self.entries.values().cloned().map(Change::Put).collect()),
+        };
+        (!news.is_empty()).then_some(news)
     }
 
-    fn differences(&self, known: &Self) -> Arc<[Change]> {
+    fn differences(&self, known: &Self) -> Vec<Change> {
         let keys: BTreeSet<&Key> = match self.recent.since(known.version) {
             Some(keys) => keys.collect(),
             None => known.entries.keys().chain(self.entries.keys()).collect(),

@@ -4,9 +4,9 @@ use proptest::prelude::*;
 
 use super::super::assignments::Sent;
 use super::*;
-use crate::api::{ObjectKind, StoreAction, StoreTransaction, object};
+use crate::api::{ObjectKind, SplicedAssignments, StoreAction, StoreTransaction, object};
 use crate::model::{
-    Annotations, Attachment, Blob, BlobReference, BlobVersion, NetworkAttachment, NetworkAttachmentSpec, Node,
+    Annotations, Attachment, Batch, Blob, BlobReference, BlobVersion, NetworkAttachment, NetworkAttachmentSpec, Node,
     NodeAttachment, NodeDescription, NodeState, Service, TaskStatus,
 };
 use crate::store::{create, remove, update};
@@ -25,6 +25,14 @@ fn all_of(view: &Arc<View>, node: &str) -> Assignments {
     agent.known
 }
 
+/// What a node of any release reads: the bytes are those of a message that was encoded in one piece.
+fn received(sent: &SplicedAssignments) -> Batch {
+    let bytes = sent.encode_to_vec();
+    let message = AssignmentsMessage::decode(bytes.as_slice()).unwrap();
+    assert_eq!((sent.encoded_len(), message.encode_to_vec()), (bytes.len(), bytes));
+    message.into()
+}
+
 /// A node in session: what was sent to it, and what it made of that.
 #[derive(Default)]
 struct Agent {
@@ -36,7 +44,10 @@ impl Agent {
     /// Takes what there is for it; the number of changes in each message.
     fn hear(&mut self, tables: &Tables, node: &str) -> Vec<usize> {
         let mut messages = Vec::new();
-        while let Some(batch) = self.sent.advance(tables, node) {
+        while let Some(parcel) = self.sent.advance(tables, node) {
+            let is_of_networks = parcel.is_of_networks();
+            let batch = received(&parcel.into());
+            assert_eq!(is_of_networks, batch.complete || batch.changes.iter().any(Change::is_of_networks));
             assert_eq!(batch.complete, messages.is_empty() && batch.applies_to == "0");
             messages.push(batch.changes.len());
             for change in batch.changes {
@@ -297,6 +308,28 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn a_table_and_its_changes_are_encoded_once_and_not_kept() {
+    let mut view = view(&[("a", TaskState::Running, TaskState::Running)]);
+    let mut directory = Directory::new(view.clone());
+    let mut sessions = [("n1", Sent::default()), ("n2", Sent::default())];
+    let mut tell = |tables: Tables| {
+        let [one, other] = sessions.each_mut().map(|(node, sent)| {
+            let message = SplicedAssignments::from(sent.advance(&tables, node).unwrap());
+            Arc::downgrade(&message.shared[0])
+        });
+        assert!(one.ptr_eq(&other));
+        one
+    };
+    let whole = tell(directory.tables());
+    commit(&mut view, vec![remove(ObjectKind::Task, "a")]);
+    directory.advance(view);
+    let step = tell(directory.tables());
+    assert_eq!((whole.strong_count(), step.strong_count()), (0, 2));
+    sessions.iter_mut().for_each(|(_, sent)| sent.refresh());
+    assert_eq!(step.strong_count(), 0);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use tonic::{Request, Status};
 use super::world::act;
 use super::{Machine, SECOND, World, on_network, replicated};
 use crate::api::control_server::Control;
-use crate::api::{AssignmentsMessage, CreateNetworkRequest};
+use crate::api::{CreateNetworkRequest, SplicedAssignments};
 use crate::dispatcher::assignments::Sent;
 use crate::dispatcher::status::Reports;
 use crate::dispatcher::tables::{Concerned, Directory};
@@ -165,8 +165,9 @@ impl Large {
             |node: &NodeId| view.nodes().contains_key(node) && !self.world.cut_off.contains(node.as_str());
         for node in nodes.into_iter().filter(is_in_touch) {
             let sent = self.sent.entry(node.clone()).or_default();
-            while let Some(batch) = sent.advance(&tables, &node) {
-                self.traffic.bytes += AssignmentsMessage::from(batch).encoded_len();
+            while let Some(parcel) = sent.advance(&tables, &node) {
+                // Written out, as it is for the node's connection.
+                self.traffic.bytes += std::hint::black_box(SplicedAssignments::from(parcel).encode_to_vec()).len();
                 self.traffic.messages += 1;
                 self.traffic.nodes.insert(node.to_string());
             }

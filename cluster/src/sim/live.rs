@@ -404,7 +404,7 @@ async fn a_node_sees_and_reports_its_own_tasks_only() {
     let session_id = session.message().await.unwrap().unwrap().session_id;
     let request = AssignmentsRequest { session_id: session_id.clone() };
     let mut stream = client.assignments(request).await.unwrap().into_inner();
-    for change in stream.message().await.unwrap().unwrap().changes {
+    for change in stream.message().await.unwrap().unwrap().message.changes {
         if let Some(assignment::Item::Task(task)) = change.assignment.unwrap().item {
             assert_eq!(task.node_id, "node1");
         }
