@@ -1,7 +1,8 @@
 //! Which addresses of each network are in use, and which comes next.
 //!
 //! **Invariant:** whatever else is given away, every node to which a task of the network may go still finds an address
-//! for its load balancer: without one, the task could never run there.
+//! for its load balancer: without one, the task could never run there. Where that would cost a task the address of
+//! the one before it, it is sent to that one's node instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -99,7 +100,26 @@ impl Spaces {
     /// # Errors
     /// As [`Spaces::take`].
     pub(crate) fn take_for_task(&mut self, network: &str) -> Result<String, String> {
-        let taken = self.next(network, |space| (space.unplaced + 1).min(space.bare_nodes))?;
+        self.next_for_task(network, |space| (space.unplaced + 1).min(space.bare_nodes))
+    }
+
+    /// Takes the next free address for a task that goes to the node where the one before it has given one up.
+    ///
+    /// # Errors
+    /// As [`Spaces::take`].
+    pub(crate) fn take_for_successor(&mut self, network: &str, node: &Node) -> Result<String, String> {
+        let is_bare = node.attachments.iter().all(|own| own.network_id != *network);
+        self.next_for_task(network, |_| usize::from(is_bare))
+    }
+
+    /// Whether there are nodes without an address, and too few for so many more tasks if they went there.
+    pub(crate) fn is_short(&mut self, network: &str, tasks: usize) -> bool {
+        let Some(space) = self.space(network) else { return false };
+        space.bare_nodes > 0 && space.left() < tasks + (space.unplaced + tasks).min(space.bare_nodes)
+    }
+
+    fn next_for_task(&mut self, network: &str, kept: impl FnOnce(&Space) -> usize) -> Result<String, String> {
+        let taken = self.next(network, kept)?;
         if let Some(space) = self.space(network) {
             space.unplaced += 1;
         }
@@ -127,8 +147,7 @@ impl Spaces {
         let Some(space) = self.space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
-        let left: usize = space.parts.iter().map(|part| part.left).sum();
-        if left > kept(space)
+        if space.left() > kept(space)
             && let Some(free) = space.parts.iter_mut().find_map(Part::give)
         {
             return Ok(free);
@@ -232,6 +251,11 @@ impl Space {
             space.mark(&attachment.address, attachment.meta.created_at_ns, true);
         }
         Some(space)
+    }
+
+    /// How many addresses are free.
+    fn left(&self) -> usize {
+        self.parts.iter().map(|part| part.left).sum()
     }
 
     fn mark(&mut self, address: &str, time: i64, alive: bool) {

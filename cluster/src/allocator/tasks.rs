@@ -1,11 +1,14 @@
 //! NEW tasks become PENDING with their addresses; single containers get theirs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::addresses::Spaces;
 use super::endpoints::Endpoints;
 use crate::brain::Decision;
-use crate::model::{Attachment, Endpoint, NetworkAttachment, NetworkId, PREDEFINED_NETWORKS, Task, TaskState};
+use crate::model::{
+    Attachment, Endpoint, NetworkAttachment, NetworkId, Node, PREDEFINED_NETWORKS, Place, ServiceId, Task, TaskState,
+    constraints,
+};
 use crate::store::{View, update};
 
 /// Allocates every NEW task of which the service has its endpoint; the others learn why not.
@@ -20,20 +23,31 @@ pub(super) fn allocate(
     let is_new = |t: &&Task| t.state() == TaskState::New && t.is_wanted();
     let mut tasks: Vec<&Task> = view.unassigned().filter(is_new).collect();
     tasks.sort_by(|a, b| (a.meta.created_at_ns, a.slot, &a.id).cmp(&(b.meta.created_at_ns, b.slot, &b.id)));
-    if tasks.iter().any(|task| !task.status.err.is_empty()) {
-        successors_first(view, &mut tasks);
+    let short = short_networks(&tasks, ingress, spaces);
+    let mut former = Former::new();
+    if !short.is_empty() || tasks.iter().any(|task| !task.status.err.is_empty()) {
+        former = predecessors(view, &tasks);
+        // An address that a task gives up goes to the next in its place, however long others have waited.
+        tasks.sort_by_cached_key(|task| {
+            let before = former.get(&(task.service_id.clone(), task.place()));
+            (before.is_none(), before.is_some_and(|before| !has_ended(before)))
+        });
     }
     for task in tasks {
+        let before = former.get(&(task.service_id.clone(), task.place())).copied();
+        let before = before.filter(|before| before.networks.iter().any(|own| short.contains(&own.network_id)));
+        let follows = before.and_then(|before| Some((before, home(view, task, before)?)));
         let Some(endpoint) = endpoints.of(view, &task.service_id) else { continue };
         let outcome = endpoint.and_then(|endpoint| {
             let current = view.services().get(&task.service_id).is_some_and(|s| s.spec_version == task.spec_version);
             let endpoint = if current { endpoint } else { task.endpoint.clone() };
-            Ok((networks(task, &endpoint, ingress, spaces)?, endpoint))
+            Ok((networks(task, follows, &endpoint, ingress, spaces)?, endpoint))
         });
         let changed = match outcome {
             Ok((networks, endpoint)) => {
                 let pending = task.advanced(TaskState::Pending, "pending task scheduling", now_ns);
-                pending.map(|pending| Task { networks, endpoint, ..pending })
+                let preferred_node = follows.map_or(&task.preferred_node, |(_, node)| &node.id).clone();
+                pending.map(|pending| Task { networks, endpoint, preferred_node, ..pending })
             }
             Err(reason) if task.status.err == reason => None,
             Err(reason) => {
@@ -48,16 +62,53 @@ pub(super) fn allocate(
     }
 }
 
-/// Where addresses are short, one that a task gives up goes to the next in its place, however long others have waited.
-fn successors_first(view: &View, tasks: &mut [&Task]) {
-    let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
-    let all = services.into_iter().flat_map(|service| view.tasks_of_service(service));
-    let had: BTreeSet<_> = all.filter(|it| !it.networks.is_empty()).map(|it| (&it.service_id, it.place())).collect();
-    tasks.sort_by_cached_key(|task| !had.contains(&(&task.service_id, task.place())));
+/// The networks whose addresses may not do for these tasks and the balancers of the nodes that they would be spread over.
+fn short_networks(tasks: &[&Task], ingress: Option<&NetworkId>, spaces: &mut Spaces) -> BTreeSet<NetworkId> {
+    let mut wanted: BTreeMap<&NetworkId, usize> = BTreeMap::new();
+    for task in tasks {
+        let mesh = ingress.filter(|_| task.endpoint.ports.iter().any(|port| port.is_ingress()));
+        for network in task.spec.networks.iter().map(|network| &network.target).chain(mesh) {
+            *wanted.entry(network).or_default() += 1;
+        }
+    }
+    wanted.retain(|network, count| !spaces.is_nodes_own(network) && spaces.is_short(network, *count));
+    wanted.into_keys().cloned().collect()
 }
 
+/// Of each place, a task that was given addresses: one that still has them, else the last that ran, else the last.
+type Former<'a> = BTreeMap<(ServiceId, Place), &'a Task>;
+
+/// Those of the services of `tasks`.
+fn predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Former<'a> {
+    let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
+    let all = services.into_iter().flat_map(|service| view.tasks_of_service(service));
+    let rank = |task: &'a Task| (!has_ended(task), task.has_started(), task.age());
+    let mut former = Former::new();
+    for task in all.map(|task| &**task).filter(|task| !task.networks.is_empty()) {
+        let place = (task.service_id.clone(), task.place());
+        if former.get(&place).copied().is_none_or(|other| rank(other) < rank(task)) {
+            former.insert(place, task);
+        }
+    }
+    former
+}
+
+fn has_ended(task: &Task) -> bool {
+    task.state() > TaskState::Running
+}
+
+/// The node of the task `before`, if `task` may follow it there: it then needs no more addresses than that one has given up.
+fn home<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
+    let node = view.node_of(before).filter(|_| has_ended(before) && !before.has_completed())?;
+    let of_volumes = view.services().get(&task.service_id)?.volume_node(task.slot);
+    let is_admitted = constraints::accepted(&task.spec.placement.constraints).iter().all(|rule| rule.matches(node));
+    (node.may_take_tasks() && is_admitted && of_volumes.is_none_or(|id| id == node.id.as_str())).then_some(node)
+}
+
+/// All its addresses, or none. `follows` is the task before it, if it goes to that one's node.
 fn networks(
     task: &Task,
+    follows: Option<(&Task, &Node)>,
     endpoint: &Endpoint,
     ingress: Option<&NetworkId>,
     spaces: &mut Spaces,
@@ -78,7 +129,11 @@ fn networks(
             taken.push(NetworkAttachment { network_id, address: String::new(), aliases });
             continue;
         }
-        match spaces.take_for_task(&network_id) {
+        let address = match follows {
+            Some((before, node)) if before.is_on(&network_id) => spaces.take_for_successor(&network_id, node),
+            _ => spaces.take_for_task(&network_id),
+        };
+        match address {
             Ok(address) => taken.push(NetworkAttachment { network_id, address, aliases }),
             Err(reason) => {
                 taken.iter().for_each(|t| spaces.free_of_task(&t.network_id, &t.address));

@@ -20,8 +20,10 @@ pub(super) fn step(
     decision: &mut Decision,
 ) -> Option<Vec<StoreAction>> {
     let is_coming = newest.node_id.is_empty() && !newest.preferred_node.is_empty();
-    if older.is_empty() && is_coming {
-        // What it was to relieve is gone: any node will do.
+    // The scheduler has a reason against that node, or there is no address left.
+    let is_refused = is_coming && newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
+    if older.is_empty() && is_refused {
+        // Nothing runs in its place: any node will do.
         return Some(vec![update(Task { preferred_node: NodeId::default(), ..newest.clone() })]);
     }
     if older.is_empty() && newest.is_leaving() && newest.is_up() && service.phase() == Phase::Idle {
@@ -30,8 +32,6 @@ pub(super) fn step(
         task.restarts_ns.clone_from(&newest.restarts_ns);
         return Some(vec![create(task)]);
     }
-    // The scheduler has a reason against that node, or there is no address left.
-    let is_refused = is_coming && newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
     let deadline = service.spec.update.and_then(|config| deadline_ns(newest, &config));
     let deadline = deadline.filter(|_| older.iter().any(|task| task.is_leaving()));
     let is_late = deadline.is_some_and(|at| at <= context.now_ns);

@@ -3,9 +3,10 @@
 use super::*;
 use crate::allocator::Allocator;
 use crate::brain::Brain;
-use crate::model::{Cluster, IpamConfig, Network, TaskState, UpdateConfig};
+use crate::model::{Cluster, IpamConfig, Network, TaskState, UpdateConfig, UpdateOrder};
 use crate::orchestrator::{Orchestrator, Reaper};
 use crate::store::update;
+use crate::surroundings::Chance;
 
 /// A network of six hosts, the first of which is its gateway.
 fn add_tiny(world: &mut World, name: &str, subnet: &str) {
@@ -125,4 +126,68 @@ fn who_waits_for_a_full_subnet_takes_no_address_from_a_task_that_is_replaced() {
     }
     world.ticks(20);
     assert_eq!([world.up("db").len(), world.up("greedy").len()], [1, 1]);
+}
+
+/// Three tasks fill a subnet; then a node joins, for whose balancer nothing is left.
+fn full_with_a_new_node(parallelism: u64) -> World {
+    let mut world = World::new(1, 0);
+    add_tiny(&mut world, "tiny", "10.9.0.0/29");
+    let mut spec = on_network(replicated(3, "old"), "tiny");
+    spec.update = Some(UpdateConfig { parallelism, ..UpdateConfig::default() });
+    world.add_service("s", spec).unwrap();
+    world.ticks(6);
+    world.add_node("node1");
+    world
+}
+
+#[test]
+fn a_node_that_is_not_on_a_full_subnet_holds_up_no_update() {
+    for parallelism in 1..=3 {
+        let mut world = full_with_a_new_node(parallelism);
+        world.update_service("s", image("new")).unwrap();
+        world.ticks(60);
+        assert_eq!(world.images("s").get("new"), Some(&3), "{parallelism} at a time");
+        assert!(world.up("s").iter().all(|task| task.node_id == *"node0"));
+    }
+}
+
+#[test]
+fn a_node_that_is_not_on_a_full_subnet_holds_up_no_restart() {
+    for count in 1..=3 {
+        let mut world = full_with_a_new_node(1);
+        let failing = world.up("s").into_iter().take(count);
+        let failed = failing.map(|task| update(task.advanced(TaskState::Failed, "failed", world.now_ns()).unwrap()));
+        let failed = failed.collect();
+        world.commit(failed);
+        // The scheduler may well be the slowest. With its last task, the node's balancer goes.
+        for _ in 0..3 {
+            for brain in [&mut Allocator::default() as &mut dyn Brain, &mut Orchestrator::default()] {
+                let decision = brain.decide(&world.view, world.now_ns(), &mut || world.chance.id());
+                decision.changes.into_iter().for_each(|unit| world.commit(unit));
+            }
+        }
+        world.ticks(20);
+        assert_eq!(world.up("s").len(), 3, "{count} failed");
+        assert!(world.up("s").iter().all(|task| task.node_id == *"node0"));
+    }
+}
+
+#[test]
+fn a_place_that_still_has_its_address_takes_none_from_one_that_has_given_it_up() {
+    let mut world = World::new(1, 0);
+    add_tiny(&mut world, "tiny", "10.9.0.0/29");
+    for (name, order) in [("web", UpdateOrder::StartFirst), ("db", UpdateOrder::StopFirst)] {
+        let mut spec = on_network(replicated(1, "old"), "tiny");
+        spec.update = Some(UpdateConfig { order, ..UpdateConfig::default() });
+        world.add_service(name, spec).unwrap();
+    }
+    world.ticks(6);
+    // It would never give one back.
+    world
+        .update_service("web", |spec| spec.task.placement.constraints = vec!["node.hostname==nowhere".into()])
+        .unwrap();
+    world.ticks(4);
+    world.update_service("db", image("new")).unwrap();
+    world.ticks(20);
+    assert_eq!(world.images("db").get("new"), Some(&1));
 }
