@@ -19,8 +19,8 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{BatchSpanProcessor, SpanData, SpanEvents, SpanExporter, SpanLinks, SpanProcessor};
 use reqwest::blocking::Client;
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use skep_engine::TRACED;
+use skep_image::Resolver;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Metadata, Subscriber};
@@ -75,25 +75,11 @@ fn client() -> Result<Client> {
     let timeout = said(&["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]);
     let timeout = timeout.and_then(|text| text.parse().ok()).map(Duration::from_millis);
     let timeout = timeout.unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
-    let builder = || Client::builder().timeout(timeout).dns_resolver(std::sync::Arc::new(Resolver));
+    let builder = || Client::builder().timeout(timeout).dns_resolver(std::sync::Arc::new(Resolver::default()));
     builder().build().or_else(|_| {
         let tls = skep_image::tls_client(&[], None, true).map_err(Error::msg)?;
         Ok(builder().tls_backend_preconfigured(tls).build()?)
     })
-}
-
-/// Finds the collector as registries are found: the C library would load the machine's NSS modules into a static program.
-struct Resolver;
-
-impl Resolve for Resolver {
-    fn resolve(&self, name: Name) -> Resolving {
-        let name = name.as_str().to_owned();
-        Box::pin(async move {
-            let found = skep_image::addresses_of(&name).await?;
-            let found: Addrs = Box::new(found.into_iter().map(|ip| std::net::SocketAddr::new(ip, 0)));
-            Ok(found)
-        })
-    }
 }
 
 /// Who sends them.

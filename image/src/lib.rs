@@ -65,7 +65,7 @@ pub use push::{PushError, Pushed, push};
 pub use reference::{Reference, ReferenceError};
 pub use registries::{Registries, RegistriesError};
 pub use registry::{
-    Credentials, Found, RegistryError, RegistrySettings, Timeouts, addresses_of, addresses_of_now,
+    Credentials, Found, RegistryError, RegistrySettings, Resolver, Timeouts, addresses_of, addresses_of_now,
     install_crypto_provider, tls_client,
 };
 pub use save::{SaveError, SavedImage, save};

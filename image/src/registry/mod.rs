@@ -15,7 +15,7 @@ mod transport;
 mod upload;
 
 pub use error::RegistryError;
-pub use resolver::{addresses_of, addresses_of_now};
+pub use resolver::{Resolver, addresses_of, addresses_of_now};
 pub use search::Found;
 pub use settings::{Credentials, RegistrySettings, Timeouts};
 pub use tls::{install_crypto_provider, tls_client};

@@ -26,7 +26,7 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 
 /// Resolves names with the files of this machine.
 #[derive(Debug, Clone)]
-pub(crate) struct Resolver {
+pub struct Resolver {
     hosts: PathBuf,
     configuration: PathBuf,
     reach: Reach,
