@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use super::setup::{Addresses, own_address};
+use super::setup::Addresses;
 use super::state::{Own, State};
-use crate::wire::join_host_port;
+use crate::wire::{address_towards, join_host_port};
 
 /// Where a machine's way out begins when it knows no other manager (RFC 5737: nobody has it, and nothing is sent).
 const OUTSIDE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
@@ -23,11 +23,11 @@ pub(super) enum Finding {
 }
 
 /// Looks at the machine.
-pub(super) async fn look(state: &State) -> Finding {
+pub(super) fn look(state: &State) -> Finding {
     let others = state.managers.iter().filter(|manager| manager.addr != state.advertise_addr);
     let target = others.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(OUTSIDE);
-    let outward = own_address(target).await.ok();
-    let to_world = own_address(OUTSIDE).await.ok();
+    let outward = address_towards(target).ok();
+    let to_world = address_towards(OUTSIDE).ok();
     compare(state, is_here, outward, to_world)
 }
 
@@ -138,12 +138,12 @@ mod tests {
         assert_eq!(compare(&state(data_path), has(&["10.0.0.6"]), outward, None), moved("10.0.0.5:2377", "10.0.0.6"));
     }
 
-    #[tokio::test]
-    async fn a_node_does_not_move_to_its_other_network() {
+    #[test]
+    fn a_node_does_not_move_to_its_other_network() {
         let text = r#"{"version": 1, "node_id": "n", "cluster_id": "c", "listen_addr": "0.0.0.0:2377",
             "advertise_addr": "192.0.2.7:2377", "data_path_addr": "192.0.2.7", "managers": [{"addr": "127.0.0.1:2377"}],
             "own": {"advertise": true, "data_path": true}, "beside": ["127.0.0.1"]}"#;
-        assert_eq!(look(&serde_json::from_str(text).unwrap()).await, Finding::Same);
+        assert_eq!(look(&serde_json::from_str(text).unwrap()), Finding::Same);
     }
 
     #[test]

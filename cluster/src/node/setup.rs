@@ -109,7 +109,7 @@ pub(super) async fn join(config: &NodeConfig, layout: &Layout, request: JoinRequ
     let mut failure = None;
     for remote in &request.remote_addrs {
         // With the certificate the swarm has a node: what could stop this one from becoming it is tried before.
-        let addresses = complete(given.clone(), remote).await?;
+        let addresses = complete(given.clone(), remote)?;
         let key = NodeKey::generate()?;
         match first_certificate(config, remote, &token, &key, application.clone()).await {
             Ok((root, issued)) => {
@@ -150,11 +150,12 @@ async fn first_certificate(
 }
 
 /// A node that was not told its address takes the one from which it reaches the manager.
-async fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeError> {
+fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeError> {
     let unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if addresses.advertise.is_empty() || unspecified(&addresses.advertise) {
         let target = wire::parse_address(remote, DEFAULT_PORT)?;
-        let own = own_address(target).await.map_err(|source| WireError::Connect { addr: remote.to_owned(), source })?;
+        let own =
+            wire::address_towards(target).map_err(|source| WireError::Connect { addr: remote.to_owned(), source })?;
         let port = addresses.listen.parse::<SocketAddr>().map_or(DEFAULT_PORT, |addr| addr.port());
         addresses.advertise = wire::join_host_port(own, port);
     }
@@ -163,17 +164,6 @@ async fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, N
         check_data_path(&addresses.data_path)?;
     }
     Ok(addresses)
-}
-
-/// The source address towards `target`. Connecting a datagram socket sends nothing.
-///
-/// # Errors
-/// If there is no way there.
-pub(super) async fn own_address(target: SocketAddr) -> std::io::Result<IpAddr> {
-    let any: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
-    let socket = tokio::net::UdpSocket::bind(any).await?;
-    socket.connect(target).await?;
-    Ok(socket.local_addr()?.ip())
 }
 
 /// What follows from what the user has said; "" for nothing.

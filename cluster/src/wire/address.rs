@@ -1,6 +1,6 @@
 //! Addresses as users write them. Names are looked up in the hosts file alone: a static binary has no resolver.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use super::WireError;
 
@@ -18,6 +18,17 @@ pub(crate) fn parse(text: &str, default_port: u16) -> Result<SocketAddr, WireErr
 /// Joins a host and a port, with brackets around IPv6.
 pub(crate) fn join_host_port(host: IpAddr, port: u16) -> String {
     SocketAddr::new(host, port).to_string()
+}
+
+/// The address from which this machine reaches `target`. Connecting a datagram socket sends nothing, and waits for nothing.
+///
+/// # Errors
+/// If there is no way there.
+pub fn address_towards(target: SocketAddr) -> std::io::Result<IpAddr> {
+    let any: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
+    let socket = UdpSocket::bind(any)?;
+    socket.connect(target)?;
+    Ok(socket.local_addr()?.ip())
 }
 
 fn parse_with(text: &str, default_port: u16, hosts: &str) -> Result<SocketAddr, WireError> {

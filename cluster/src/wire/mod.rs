@@ -14,6 +14,7 @@ mod places;
 mod server;
 mod tls;
 
+pub use address::address_towards;
 pub(crate) use address::{join_host_port, parse as parse_address};
 pub(crate) use complaints::Complaints;
 pub use identity::Caller;

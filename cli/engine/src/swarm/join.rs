@@ -1,8 +1,9 @@
 //! Founding a swarm, joining one, leaving it. An agent is started where none runs.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 
 use skep_cluster::api::{Annotations, ClusterSpec, InitRequest, JoinRequest, LeaveRequest, NodeAvailability, NodeRole};
+use skep_cluster::wire::address_towards;
 
 use super::addresses::{self, InterfaceAddress};
 use super::start::{Agent, AgentProgram};
@@ -139,7 +140,8 @@ impl Engine {
             &request.listen_addr,
             given(&request.advertise_addr),
             given(&request.data_path_addr),
-            managers.iter().find_map(|manager| address_towards(*manager)),
+            // VXLAN between the nodes is IPv4.
+            managers.iter().filter(|manager| manager.is_ipv4()).find_map(|manager| address_towards(*manager).ok()),
             &addresses::interfaces()?,
         )?;
         self.advertise(&request.advertised)?;
@@ -240,14 +242,6 @@ fn addresses_to_join(
     let listens_everywhere = addresses::with_port(listen, addresses::PORT, known)?.ip().is_unspecified();
     let own = towards_manager.filter(|own| listens_everywhere && !own.is_loopback()).map(|own| own.to_string());
     own_addresses(listen, advertise.or(own.as_deref()), data_path, known)
-}
-
-/// The IPv4 address from which this machine reaches a manager.
-fn address_towards(manager: SocketAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
-    // Sends nothing: the kernel chooses the source address.
-    socket.connect(manager).ok()?;
-    socket.local_addr().ok().map(|own| own.ip())
 }
 
 /// The addresses of managers that are named as `HOST[:PORT]`, those of IPv4 first. It is enough that one of them is found.

@@ -106,7 +106,7 @@ impl Active {
         let mut suspected = None;
         loop {
             let state = self.state().clone();
-            let found = addresses::look(&state).await;
+            let found = addresses::look(&state);
             let followed = match found {
                 Finding::Same => {
                     suspected = None;
