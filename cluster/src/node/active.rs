@@ -58,6 +58,8 @@ pub(super) struct Active {
     error: Mutex<String>,
     /// Why it runs no tasks.
     worker_error: Mutex<String>,
+    /// Why the others do not reach it.
+    address_trouble: Mutex<String>,
     /// Held while the manager is being replaced by hand.
     replacing: tokio::sync::Mutex<()>,
     /// Ends the present worker; another takes its place.
@@ -100,6 +102,7 @@ impl Active {
             session_trouble: watch::Sender::new(None),
             error: Mutex::default(),
             worker_error: Mutex::default(),
+            address_trouble: Mutex::default(),
             replacing: tokio::sync::Mutex::default(),
             worker: Mutex::default(),
             fresh_certificate: Arc::default(),
@@ -175,6 +178,10 @@ impl Active {
             (true, true) => LocalState::Active,
             (false, true) => LocalState::Pending,
         });
+        // Before what follows from it.
+        if info.error.is_empty() {
+            info.error = get(&self.address_trouble);
+        }
         if info.error.is_empty() {
             info.error = self.session_trouble.borrow().clone().unwrap_or_default();
         }

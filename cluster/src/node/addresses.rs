@@ -20,6 +20,20 @@ pub(super) enum Finding {
     Seen(Own, Vec<IpAddr>),
     /// The machine has others.
     Moved(Addresses),
+    /// This one is gone, and the way to the others begins at one that the machine had beside it.
+    Lost(IpAddr),
+}
+
+impl Finding {
+    /// What only the machine's owner can mend, and how; "" for nothing.
+    pub(super) fn trouble(&self) -> String {
+        let Self::Lost(ip) = self else { return String::new() };
+        format!(
+            "the machine has lost {ip}, at which other nodes reach this one, and takes no address that it had beside it: \
+             bring that back, or leave the swarm and join it again (demote a manager first; on the only one, run \
+             `skep swarm init --force-new-cluster --advertise-addr ADDRESS` instead)"
+        )
+    }
 }
 
 /// Looks at the machine.
@@ -91,7 +105,7 @@ fn compare(
     let Some(outward) = outward.filter(|ip| !ip.is_unspecified() && is_own(*ip)) else { return Finding::Same };
     // A private link or a VPN is down, or not up yet. On the public one the node would be cut off, or read by everybody.
     if state.beside.contains(&outward) {
-        return Finding::Same;
+        return Finding::Lost(if lost.advertise { advertise.ip() } else { data_path });
     }
     let listen = match state.listen_addr.parse::<SocketAddr>() {
         Ok(listen) if !is_own(listen.ip()) => join_host_port(outward, listen.port()),
@@ -143,7 +157,9 @@ mod tests {
         let text = r#"{"version": 1, "node_id": "n", "cluster_id": "c", "listen_addr": "0.0.0.0:2377",
             "advertise_addr": "192.0.2.7:2377", "data_path_addr": "192.0.2.7", "managers": [{"addr": "127.0.0.1:2377"}],
             "own": {"advertise": true, "data_path": true}, "beside": ["127.0.0.1"]}"#;
-        assert_eq!(look(&serde_json::from_str(text).unwrap()), Finding::Same);
+        let found = look(&serde_json::from_str(text).unwrap());
+        assert_eq!(found, Finding::Lost(IpAddr::from([192, 0, 2, 7])));
+        assert!(found.trouble().contains("has lost 192.0.2.7"));
     }
 
     #[test]

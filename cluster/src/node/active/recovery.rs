@@ -4,7 +4,7 @@ use std::sync::{Arc, PoisonError};
 
 use skep_common::ErrorKind;
 
-use super::{Active, KnownManager};
+use super::{Active, KnownManager, get, set};
 use crate::api::{InitRequest, InitResponse, StoreTransaction};
 use crate::ca;
 use crate::error::chain;
@@ -107,8 +107,13 @@ impl Active {
         loop {
             let state = self.state().clone();
             let found = addresses::look(&state);
+            let trouble = found.trouble();
+            if !trouble.is_empty() && trouble != get(&self.address_trouble) {
+                tracing::warn!(error = trouble, "the node waits for its address");
+            }
+            set(&self.address_trouble, trouble);
             let followed = match found {
-                Finding::Same => {
+                Finding::Same | Finding::Lost(_) => {
                     suspected = None;
                     Ok(())
                 }
