@@ -58,14 +58,16 @@ fn lines(path: &str, text: &str) -> Result<Vec<String>, String> {
     Ok(variables)
 }
 
-/// Files first, then flags; the later one wins, in place of the earlier.
+/// Files first, then flags; the later one wins, in place of the earlier. A name that gets no value stays alone, and so
+/// removes the image's variable.
 pub(crate) fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, String> {
     let mut all = Vec::new();
     for path in files {
         all.extend(file(path)?);
     }
     all.extend(flags.iter().cloned());
-    Ok(overridden(resolved(&all, of_process)))
+    let valued = resolved(&all, of_process);
+    Ok(overridden(all.into_iter().chain(valued)))
 }
 
 /// One `--label`: `KEY` or `KEY=VALUE`.
@@ -123,5 +125,11 @@ mod tests {
         assert!(lines("f", "A B=c").unwrap_err().contains("contains whitespaces"));
         assert!(lines("f", "=c").unwrap_err().contains("no variable name"));
         assert_eq!(file("/nope").unwrap_err(), "open /nope: no such file or directory");
+    }
+
+    #[test]
+    fn a_name_without_a_value_is_kept_and_replaces_none() {
+        let flags = ["UNSET_A", "UNSET_B=", "UNSET_B", "C=1", "C=2"].map(str::to_owned);
+        assert_eq!(merged(&[], &flags).unwrap(), ["UNSET_A", "UNSET_B=", "C=2"]);
     }
 }

@@ -104,6 +104,8 @@ fn change(request: &mut CreateContainer, args: &Run, project: &Project, service:
         config.entrypoint = Some(entrypoint.split_whitespace().map(str::to_owned).collect());
     }
     let given = env::merged(&args.environment.env_file, &args.environment.env).map_err(Error::msg)?;
+    // A name that has no value here leaves the service's.
+    let given = given.into_iter().filter(|variable| variable.contains('='));
     config.env = Some(overridden(config.env.take().into_iter().flatten().chain(given)));
     config.user = args.user.clone().unwrap_or_else(|| config.user.clone());
     config.working_dir = args.workdir.clone().unwrap_or_else(|| config.working_dir.clone());

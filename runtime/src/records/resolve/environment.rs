@@ -9,12 +9,12 @@ fn variable_name(variable: &str) -> &str {
     variable.split('=').next().unwrap_or(variable)
 }
 
-/// The user's variables, then others, the image's say, of other names. A name without value removes.
+/// The user's variables, then others, the image's say, of other names. A name without value removes one of the others.
 pub(crate) fn merge(user: &[String], image: &[String]) -> Vec<String> {
     let mut merged: Vec<String> = Vec::with_capacity(user.len() + image.len());
     for (index, variable) in user.iter().enumerate() {
         let name = variable_name(variable);
-        let overridden = user[index + 1..].iter().any(|later| variable_name(later) == name);
+        let overridden = user[index + 1..].iter().any(|later| variable_name(later) == name && later.contains('='));
         if !overridden && variable.contains('=') {
             merged.push(variable.clone());
         }
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn the_users_environment_wins_and_a_bare_name_removes() {
-        let user = strings(&["A=1", "A=2", "LANG", "B=3"]);
+        let user = strings(&["A=1", "A=2", "LANG", "B=3", "B"]);
         assert_eq!(merge(&user, &image().env), ["A=2", "B=3", "PATH=/image"]);
     }
 
