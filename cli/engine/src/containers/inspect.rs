@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use skep_common::names::short_id;
 use skep_net::Sandbox;
 use skep_runtime::config::{
-    ContainerConfig, ContainerRecord, HealthCheck, MountPoint, MountType, NetworkMode, RestartPolicy,
+    ContainerConfig, ContainerRecord, HealthCheck, MountPoint, MountType, NetworkMode, RestartPolicy, TASK_LABEL,
 };
 use skep_runtime::kernel::apparmor;
 use skep_runtime::state::{ContainerState, Health, Status};
@@ -245,6 +245,7 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
     let guarded = |paths: Vec<String>, asked: &Option<Vec<String>>| {
         Some(Some(paths).filter(|_| !config.privileged || asked.is_some()))
     };
+    let shown = if config.labels.contains_key(TASK_LABEL) { mounts::shown_of_task } else { mounts::shown };
     HostConfig {
         log_config: LogConfig { kind: config.log.driver.clone(), config: Some(config.log.options.clone()) },
         network_mode: network_mode(config),
@@ -279,7 +280,7 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
         runtime: Some("libcontainer".to_owned()),
         resources: resources(config, cgroup_parent),
         annotations: Some(config.annotations.clone()),
-        ..mounts::shown(&config.mounts)
+        ..shown(&config.mounts)
     }
 }
 

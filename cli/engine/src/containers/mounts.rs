@@ -70,6 +70,18 @@ pub(super) fn shown(mounts: &[RuntimeMount]) -> HostConfig {
     }
 }
 
+/// The same of a task's container: services have nothing but `Mounts`, and that is where programs look.
+pub(super) fn shown_of_task(mounts: &[RuntimeMount]) -> HostConfig {
+    let one = |given: &RuntimeMount| {
+        let spec = mount::from_runtime(given);
+        let option = |name: &str| spec.tmpfs_options.split(',').find_map(|option| option.strip_prefix(name));
+        let tmpfs_size = option("size=").and_then(|size| size.parse().ok());
+        let tmpfs_mode = option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
+        to_docker(&MountSpec { tmpfs_size, tmpfs_mode, ..spec })
+    };
+    HostConfig { mounts: (!mounts.is_empty()).then(|| mounts.iter().map(one).collect()), ..shown(&[]) }
+}
+
 /// What `-v` says for a mount, where it can.
 pub fn as_bind(spec: &MountSpec) -> Option<String> {
     let flags = [("ro", spec.read_only), ("nocopy", spec.no_copy)].into_iter();
@@ -377,5 +389,15 @@ mod tests {
         let body = r#"{"HostConfig":{"Mounts":[{"Type":"bind","Source":"/a","Target":"/b",
             "BindOptions":{"NewInALaterRelease":true}}]}}"#;
         assert_eq!(read(body).unwrap_err().to_string(), "NewInALaterRelease is not supported: true");
+    }
+
+    #[test]
+    fn a_task_has_nothing_but_mounts() {
+        let body = r#"{"HostConfig":{"Mounts":[{"Type":"volume","Source":"data","Target":"/d"},{"Type":"volume","Target":"/a"},
+            {"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":4096,"Mode":448}}]}}"#;
+        let mounts = read(body).unwrap();
+        let host = shown_of_task(&mounts);
+        assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
+        assert_eq!(of_request(&CreateRequest { host_config: Some(host), ..CreateRequest::default() }).unwrap(), mounts);
     }
 }
