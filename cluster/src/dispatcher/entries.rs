@@ -11,6 +11,11 @@ use crate::model::{
 };
 use crate::store::{Changed, View};
 
+/// A longer template gives its tasks no names: it is read anew for each.
+const TEMPLATE_BYTES_MAX: usize = 4096;
+/// Nobody can ask for a longer name (RFC 1035).
+const NAME_BYTES_MAX: usize = 253;
+
 /// What those of the objects that there are say in `view`.
 pub(super) fn entries(view: &View, objects: &Changed) -> Assignments {
     let mut entries = Entries { view, all: Assignments::new() };
@@ -49,9 +54,13 @@ fn hostname(view: &View, task: &Task) -> Option<String> {
     if !text.contains("{{") {
         return Some(text.clone());
     }
+    if text.len() > TEMPLATE_BYTES_MAX {
+        return None;
+    }
     let node = view.node_of(task)?;
     let architecture = node.platform().map_or("", |platform| &platform.architecture);
-    template::compile_verbatim(text).ok()?.render(&task.template_facts(node.hostname(), architecture)).ok()
+    let name = template::compile_verbatim(text).ok()?.render(&task.template_facts(node.hostname(), architecture));
+    name.ok().filter(|name| name.len() <= NAME_BYTES_MAX)
 }
 
 struct Entries<'a> {

@@ -493,6 +493,7 @@ fn a_task_is_found_by_its_host_name() {
     };
     assert_eq!(names("primary"), ["db.2.a", "primary"]);
     assert_eq!(names("{{.Service.Name}}-{{ .Task.Slot }}"), ["db.2.a", "db-2"]);
+    assert_eq!(names(r#"{{printf "%0999d" 1}}"#), ["db.2.a"]);
     assert_eq!(names("on-{{.Node.Hostname}}"), ["db.2.a", "on-host1"]);
     assert_eq!(names(r#"{{index .Service.Labels "tier" | lower}}-{{.Task.Slot}}"#), ["db.2.a", "gold-2"]);
     for hostname in ["", "DB", "sql", "{{.Task.Name}}", "{{lower .Service.Name}}", "{{.Node"] {

@@ -1,6 +1,7 @@
 //! The templates in a service's environment, host name and mounts, and in its secrets and configs: `{{.Node.Hostname}}`
 //! and its kin.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use serde_json::Value;
@@ -8,15 +9,30 @@ use skep_cluster::executor::ExecutorError;
 use skep_cluster::model::{AssignedBlob, BlobKind, BlobReference, Task, blob_references};
 
 use crate::blobs::LOOKUPS;
-use crate::template::{self, Lookup};
+use crate::template::{self, Compiled, Lookup};
 
-/// What the templates of one task can name.
-pub(super) struct Facts(Value);
+/// What the templates of one task may make together: each is bounded, but there can be thousands.
+const MADE_BYTES_MAX: usize = 64 << 20;
+
+/// What the templates of one task can name, and how many bytes they have made.
+pub(super) struct Facts {
+    named: Value,
+    made: AtomicUsize,
+}
 
 impl Facts {
     /// Of a task on the node with this host name.
     pub(super) fn new(task: &Task, hostname: &str) -> Self {
-        Self(task.template_facts(hostname, std::env::consts::ARCH))
+        Self { named: task.template_facts(hostname, std::env::consts::ARCH), made: AtomicUsize::new(0) }
+    }
+
+    fn render(&self, template: &Compiled) -> Result<String, String> {
+        if self.made.load(Ordering::Relaxed) > MADE_BYTES_MAX {
+            return Err(format!("the task's templates make more than {MADE_BYTES_MAX} bytes together"));
+        }
+        let text = template.render(&self.named)?;
+        self.made.fetch_add(text.len(), Ordering::Relaxed);
+        Ok(text)
     }
 
     /// The text with its templates expanded.
@@ -24,7 +40,7 @@ impl Facts {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
-        let expanded = template::compile_verbatim(text).and_then(|template| template.render(&self.0));
+        let expanded = template::compile_verbatim(text).and_then(|template| self.render(&template));
         expanded.map_err(|error| ExecutorError::Fatal(format!("cannot expand {text:?}: {error}")))
     }
 
@@ -62,7 +78,7 @@ impl Facts {
             lookup(env, self.variables(task)?),
         ];
         let template = template::compile_with(text, lookups).map_err(|words| failed(Some(&words)))?;
-        let filled = template.render(&self.0).map_err(|_| failed(missing.get().map(String::as_str)))?;
+        let filled = self.render(&template).map_err(|_| failed(missing.get().map(String::as_str)))?;
         Ok(filled.into_bytes())
     }
 
@@ -106,6 +122,8 @@ mod tests {
         assert_eq!(facts.expand("X={{.Task.Name}} {{.Service.Name}}").unwrap(), "X=web.2.t1 web");
         assert_eq!(facts.expand("a\\tb").unwrap(), "a\\tb");
         assert!(facts.expand("{{.Node").is_err());
+        let large = "{{range 100}}".to_owned() + &"a".repeat(5000) + "{{end}}";
+        assert!(facts.expand(&large).is_ok() && (0..200).any(|_| facts.expand(&large).is_err()));
     }
 
     #[test]

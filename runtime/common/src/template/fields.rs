@@ -41,8 +41,9 @@ enum Use {
 }
 
 /// The lookups of one template.
-pub(super) struct Fields<'a> {
-    source: &'a str,
+pub(super) struct Fields {
+    /// Where the lines after the first begin.
+    lines: Vec<usize>,
     data: Data,
     /// Functions that only this template has.
     own: Vec<&'static str>,
@@ -56,10 +57,11 @@ struct Site {
     path: Vec<String>,
 }
 
-impl<'a> Fields<'a> {
+impl Fields {
     /// Of a template with this text.
-    pub(super) fn new(source: &'a str, data: Data, own: Vec<&'static str>) -> Self {
-        Self { source, data, own, sites: Vec::new() }
+    pub(super) fn new(source: &str, data: Data, own: Vec<&'static str>) -> Self {
+        let lines = source.match_indices('\n').map(|(end, _)| end + 1).collect();
+        Self { lines, data, own, sites: Vec::new() }
     }
 
     /// Gives the template the functions that were named in its trees.
@@ -169,13 +171,13 @@ impl<'a> Fields<'a> {
 
     /// Go counts columns from 0, and has a chain of fields stand where its second link does.
     fn place(&self, pos: Pos, shown: &str, path: &[String]) -> String {
-        let before = self.source.get(..pos.offset).unwrap_or_default();
+        let before = &self.lines[..self.lines.partition_point(|start| *start <= pos.offset)];
         let link = match path {
             [first, _, ..] if shown.is_empty() => first.len() + 1,
             _ if shown.starts_with('$') => shown.len(),
             _ => 0,
         };
-        let column = before.len() - before.rfind('\n').map_or(0, |end| end + 1) + link;
+        let column = pos.offset - before.last().copied().unwrap_or(0) + link;
         format!("template: :{}:{column}: executing \"\" at <{shown}.{}>", pos.line, path.join("."))
     }
 }

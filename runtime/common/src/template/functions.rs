@@ -143,7 +143,8 @@ fn json(items: &[Item]) -> Result<Item> {
     Ok(string(value(argument(items, 0)?).to_string()))
 }
 
-fn join(items: &[Item]) -> Result<Item> {
+/// The words of a list with a text between them.
+pub(super) fn join(items: &[Item]) -> Result<Item> {
     let separator = text(items, 1)?;
     let Item::List(words) = argument(items, 0)? else {
         return Ok(Item::String("".into()));

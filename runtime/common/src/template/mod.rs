@@ -1,5 +1,6 @@
 //! Go's text/template, as `--format` takes it. The only module that knows which crate does it.
 
+mod budget;
 mod fields;
 mod functions;
 mod zero;
@@ -12,6 +13,11 @@ use serde_json::Value;
 
 /// The field of a row that holds its labels, and that templates call: `{{.Label "key"}}`.
 pub const METHOD: &str = "Label";
+
+/// What the template of a setting may cost, in bytes. The leader expands one for each task.
+const SETTING_BYTES: usize = 1 << 20;
+/// The same of a file's.
+const FILE_BYTES: usize = 16 << 20;
 
 /// What a template is about to be rendered with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,23 +35,29 @@ pub struct Compiled(Template);
 
 /// Reads a template; `\\t` and `\\n` written out are what they stand for, as docker's client has it.
 pub fn compile(text: &str, data: Data) -> Result<Compiled, String> {
-    read(&text.replace("\\t", "\t").replace("\\n", "\n"), data, Vec::new())
+    read(&text.replace("\\t", "\t").replace("\\n", "\n"), data, Vec::new(), None)
 }
 
-/// Reads a template of an object as it is.
+/// Reads the template of a setting as it is, to be rendered once: what it costs in all is bounded.
 pub fn compile_verbatim(text: &str) -> Result<Compiled, String> {
-    compile_with(text, Vec::new())
+    read(text, Data::Object, Vec::new(), Some(SETTING_BYTES))
 }
 
 /// What a template can call beside the functions that all have: a text for a text, or why there is none.
 pub type Lookup = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
 
-/// Reads a template of an object as it is; it can call these, too.
+/// As [`compile_verbatim`], of a file: it may cost more, and can call these, too.
 pub fn compile_with(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
-    read(text, Data::Object, lookups)
+    read(text, Data::Object, lookups, Some(FILE_BYTES))
 }
 
-fn read(text: &str, data: Data, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
+fn read(
+    text: &str,
+    data: Data,
+    lookups: Vec<(&'static str, Lookup)>,
+    bytes: Option<usize>,
+) -> Result<Compiled, String> {
+    budget::check_depth(text).map_err(|failure| said(&failure))?;
     let (mut tree, defines) =
         Parser::with_name(Some(""), text, "{{", "}}").and_then(Parser::parse).map_err(|failure| said(&failure))?;
     let names = lookups.iter().map(|(name, _)| *name).collect();
@@ -55,8 +67,15 @@ fn read(text: &str, data: Data, lookups: Vec<(&'static str, Lookup)>) -> Result<
     for (name, lookup) in lookups {
         template = template.func(name, functions::lookup(lookup));
     }
+    if let Some(bytes) = bytes {
+        budget::count_list(&mut tree);
+        template = budget::add(template, bytes);
+    }
     for mut define in defines {
         fields.list(&mut define.body)?;
+        if bytes.is_some() {
+            budget::count_list(&mut define.body);
+        }
         template = template.add_parse_tree(&define.name, define.body);
     }
     template = template.add_parse_tree("", tree);

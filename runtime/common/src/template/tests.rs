@@ -163,3 +163,31 @@ fn an_id_has_the_name_of_dockers_type_too() {
     check("{{.ID}} {{.Id}} {{truncate .ID 2}}", &json!({"Id": "abc"}), "abc abc ab");
     assert!(render("{{.ID}}", &json!({"Name": "data"})).is_err());
 }
+
+#[test]
+fn counting_changes_nothing() {
+    for text in [
+        r#"a {{printf "%03d %s %v" .State.Pid "x" .Empty | upper}} {{join .Args ","}} {{"b" | printf "%[1]s%[1]s"}}"#,
+        r#"{{range $at, $word := .Args}}{{if eq $at 0}}{{continue}}{{else if $word}}{{$word}}{{end}}{{end}}"#,
+        r#"{{define "a"}}<{{.}}>{{end}}{{$pid := (.State).Pid}}{{template "a" $pid}}{{or 1 (index .Args 9)}}{{.Empty}}"#,
+    ] {
+        check(text, &container(), &compile_verbatim(text).unwrap().render(&container()).unwrap());
+    }
+}
+
+#[test]
+fn what_costs_too_much_is_refused() {
+    let forks = r#"{{define "a"}}{{if .}}{{template "a" slice . 1}}{{template "a" slice . 1}}{{end}}{{end}}"#;
+    for text in [
+        "{{range 1000000000}}{{end}}".to_owned(),
+        "{{range 100}}".to_owned() + &"a".repeat(20_000) + "{{end}}",
+        forks.to_owned() + r#"{{template "a" "aaaaaaaaaaaaaaaa"}}"#,
+        r#"{{$a := "a"}}{{range 24}}{{$a = print $a $a}}{{end}}"#.to_owned(),
+        r#"{{$a := printf "%9999d" 0}}{{join (split $a "") $a}}"#.to_owned(),
+        r#"{{printf ""#.to_owned() + &"%65000[1]d".repeat(100) + r#"" 0}}"#,
+        "{{if 0}}".to_owned() + &"{{else if 0}}".repeat(50_000) + "{{end}}",
+    ] {
+        let error = compile_verbatim(&text).and_then(|template| template.render(&container())).err();
+        assert!(error.is_some_and(|words| words.contains("more than")), "{text:.80}");
+    }
+}

@@ -1,0 +1,139 @@
+//! What a template may cost that somebody else has written. Every value that it makes or passes on goes through a function that
+//! counts it. No clock decides, so that all nodes come to the same end.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use gotmpl::parse::{ActionNode, CommandNode, Expr, ListNode, Node, PipeNode, Pos, TextNode};
+use gotmpl::{Result, Template, Value as Item};
+
+use super::functions;
+
+/// The function that counts. No template can name it itself.
+const COUNT: &str = ".count";
+/// As how many bytes a step counts.
+const STEP: usize = 256;
+/// What a value takes beside its text.
+const VALUE: usize = 24;
+/// The library pads no wider.
+const WIDTH_MAX: usize = 1 << 16;
+/// `else if` and `else with` in one template.
+const CHAINED_MAX: usize = 500;
+
+/// The library limits how deep it reads, but for these, of which enough overflow the stack.
+pub(super) fn check_depth(text: &str) -> Result<()> {
+    let actions = text.split("{{").map(|action| action.trim_start_matches('-').trim_start());
+    let others = actions.filter_map(|action| action.strip_prefix("else")).map(str::trim_start);
+    if others.filter(|rest| rest.starts_with("if") || rest.starts_with("with")).count() > CHAINED_MAX {
+        return functions::fail(format!("it has more than {CHAINED_MAX} of else if and else with"));
+    }
+    Ok(())
+}
+
+/// Has a tree count what it does. Its lookups have to be calls already.
+pub(super) fn count_list(list: &mut ListNode) {
+    // Loops and templates that do nothing take time, too.
+    list.nodes.insert(0, Node::Text(TextNode { pos: list.pos, text: "".into() }));
+    for node in &mut list.nodes {
+        match node {
+            Node::Text(text) => {
+                let (pos, pipe) = (text.pos, counted(Expr::String(text.pos, Arc::clone(&text.text))));
+                *node = Node::Action(ActionNode { pos, pipe });
+            }
+            Node::Action(action) => count_pipe(&mut action.pipe),
+            Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
+                count_pipe(&mut branch.pipe);
+                count_list(&mut branch.body);
+                branch.else_body.iter_mut().for_each(count_list);
+            }
+            Node::Template(call) => call.pipe.iter_mut().for_each(count_pipe),
+            Node::List(list) => count_list(list),
+            Node::Define(_) | Node::Break(_) | Node::Continue(_) => {}
+        }
+    }
+}
+
+fn count_pipe(pipe: &mut PipeNode) {
+    for mut command in std::mem::take(&mut pipe.commands) {
+        // A lookup costs the same however large that is in which it looks.
+        let is_lookup = matches!(command.args.first(), Some(Expr::Identifier(_, name)) if name.starts_with('.'));
+        for (index, argument) in command.args.iter_mut().enumerate() {
+            if let Expr::Pipe(_, inner) = argument {
+                count_pipe(inner);
+            } else if index > usize::from(is_lookup) {
+                *argument = Expr::Pipe(argument.pos(), counted(argument.clone()));
+            }
+        }
+        let after = count(command.pos);
+        pipe.commands.extend([command, after]);
+    }
+}
+
+fn count(pos: Pos) -> CommandNode {
+    CommandNode { pos, args: vec![Expr::Identifier(pos, COUNT.into())] }
+}
+
+fn counted(expression: Expr) -> PipeNode {
+    let mut command = count(expression.pos());
+    command.args.push(expression);
+    PipeNode { pos: command.pos, decl: Vec::new(), commands: vec![command], is_assign: false }
+}
+
+/// Gives a template so many bytes. The functions that can make much of little are stopped before they do.
+pub(super) fn add(template: Template, bytes: usize) -> Template {
+    let spent = Arc::new(AtomicUsize::new(0));
+    let spend = move |cost: usize| match cost <= bytes && spent.fetch_add(cost, Ordering::Relaxed) + cost <= bytes {
+        true => Ok(()),
+        false => functions::fail(format!("it takes more than {} steps or {bytes} bytes to expand", bytes / STEP)),
+    };
+    let (on_join, on_printf) = (spend.clone(), spend.clone());
+    template
+        .func(COUNT, move |items| {
+            spend(STEP + weights(items))?;
+            Ok(items.first().cloned().unwrap_or(Item::Nil))
+        })
+        .func("join", move |items| {
+            if let [Item::List(words), separator, ..] = items {
+                on_join(words.len().saturating_mul(weight(separator)))?;
+            }
+            functions::join(items)
+        })
+        .func("printf", move |items| {
+            on_printf(growth(items))?;
+            // Only a template can call the library's own.
+            let arguments: Vec<String> = (0..items.len()).map(|at| format!("(index . {at})")).collect();
+            let call = format!("{{{{printf {}}}}}", arguments.join(" "));
+            gotmpl::execute(&call, &Item::List(items.into())).map(|text| Item::String(text.into()))
+        })
+}
+
+/// The most that `printf` adds by widths, and by taking arguments again.
+fn growth(items: &[Item]) -> usize {
+    let [Item::String(format), arguments @ ..] = items else { return 0 };
+    // With the format, in which the library looks for the end of each bracket.
+    let again = weights(items);
+    let given = arguments.iter().filter_map(Item::as_int).map(i64::unsigned_abs).max().unwrap_or(0);
+    let given = usize::try_from(given).unwrap_or(WIDTH_MAX);
+    let of_verb = |rest: &str| {
+        let flags = rest.split(|letter: char| !"0123456789+-# .*[]".contains(letter)).next().unwrap_or_default();
+        let numbers = flags.split(|letter: char| !letter.is_ascii_digit()).filter(|number| !number.is_empty());
+        let widest = numbers.map(|number| number.parse::<usize>().unwrap_or(WIDTH_MAX)).max().unwrap_or(0);
+        let width = if flags.contains('*') { widest.max(given) } else { widest };
+        width.min(WIDTH_MAX) + if flags.contains('[') { again } else { 0 }
+    };
+    format.split('%').skip(1).map(of_verb).fold(0, usize::saturating_add)
+}
+
+fn weights(items: &[Item]) -> usize {
+    items.iter().map(weight).sum()
+}
+
+fn weight(item: &Item) -> usize {
+    let held: usize = match item {
+        Item::String(text) => text.len(),
+        Item::List(items) => weights(items),
+        Item::Map(fields) => fields.iter().map(|(name, field)| name.len() + weight(field)).sum(),
+        _ => 0,
+    };
+    VALUE + held
+}
