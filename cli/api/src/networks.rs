@@ -84,7 +84,6 @@ async fn create(
     if version < Version(48) {
         request.enable_ipv4 = None;
     }
-    node.engine.check_network_name(&request).await?;
     let id = node.engine.create_network(&request).await?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warning": "" }))))
 }

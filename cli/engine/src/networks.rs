@@ -41,7 +41,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::Conflict`].
-    pub async fn check_network_name(&self, request: &CreateRequest) -> Result<()> {
+    async fn check_network_name(&self, request: &CreateRequest) -> Result<()> {
         if !self.is_in_swarm() || request.config_only == Some(true) {
             return Ok(());
         }
@@ -65,6 +65,7 @@ impl Engine {
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::Conflict`] for a name that is taken, and
     /// for an overlay what the swarm says.
     pub async fn create_network(&self, request: &CreateRequest) -> Result<String> {
+        self.check_network_name(request).await?;
         let (engine, asked) = (self.clone(), request.clone());
         match aside(move || engine.begin_network(&asked)).await? {
             Some(id) => Ok(id),
@@ -73,7 +74,7 @@ impl Engine {
     }
 
     /// [`Self::create_network`] for who has no async runtime: blocks, and makes a bridge; `None` for an overlay, which
-    /// is the swarm's to make.
+    /// is the swarm's to make. It does not ask the swarm whether the name is taken.
     ///
     /// # Errors
     /// As [`Self::create_network`].

@@ -267,6 +267,9 @@ fn a_name_comes_before_the_beginning_of_another_networks_id() {
     assert!(is(&format!("{name} overlay")));
     one.skep(&["network", "create", name]).fails_saying(1, &["already exists"]);
     one.skep(&["network", "create", "--driver", "overlay", "meadow"]).fails_saying(1, &["already exists"]);
+    let file = lab.directory().join("stack.yaml");
+    std::fs::write(&file, "services: {a: {image: busybox}}\nnetworks: {default: {name: meadow}}\n").unwrap();
+    one.skep(&["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "app"]).fails_saying(1, &["already exists"]);
 
     one.skep(&["run", "-d", "--name", "after", "--network", name, "busybox", "sleep", "1000"]).ok();
     one.skep(&["network", "connect", name, "before"]).ok();

@@ -14,12 +14,10 @@ use crate::parse::env;
 /// `network create`
 pub(crate) fn run(node: &Node, args: &Create) -> Result<i32> {
     let (engine, request) = (node.engine(), request(args)?);
-    if engine.is_in_swarm() {
-        context::block_on(async { Ok(engine.check_network_name(&request).await?) })?;
-    }
-    let id = match engine.begin_network(&request)? {
+    let made = if engine.is_in_swarm() { None } else { engine.begin_network(&request)? };
+    let id = match made {
         Some(id) => id,
-        None => context::block_on(async { Ok(engine.create_overlay(&request).await?) })?,
+        None => context::block_on(async { Ok(engine.create_network(&request).await?) })?,
     };
     output::line(id)?;
     Ok(0)
