@@ -169,6 +169,8 @@ impl ControlService {
                 status.leader = member.raft_id == raft.id();
                 if status.leader {
                     status.trouble = raft.trouble().unwrap_or_default();
+                } else if status.trouble.is_empty() && raft.only_calls(member.raft_id) {
+                    status.trouble = format!("it runs: is {} closed by a firewall?", status.addr);
                 }
                 status.set_reachability(match raft.is_reachable(member.raft_id) {
                     true => Reachability::Reachable,

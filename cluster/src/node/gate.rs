@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::service::Routes;
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::{Service, ServiceExt};
 use tracing::Instrument;
@@ -33,7 +34,7 @@ use crate::surroundings::{Chance, Clock, Surroundings};
 use crate::timing::Timing;
 use crate::traces::TRACED;
 use crate::wire::access::Place;
-use crate::wire::{Complaints, Lane, Peer, Peers, Places};
+use crate::wire::{Complaints, Lane, Peer, Peers, Places, is_answered};
 
 /// What gRPC puts before a message.
 const PREFIX_BYTES: usize = 5;
@@ -175,11 +176,16 @@ impl Inner {
         if !is_streamed(&call.path) {
             return self.deliver(request, call).await;
         }
-        match self.leader(call.passed_on, self.clock.instant() + self.timing.leader_wait()).await? {
+        let deadline = self.clock.instant() + self.timing.leader_wait();
+        match self.leader(call.passed_on, deadline).await? {
             Leader::Here(routes) => self.answer(routes, request, call).await,
             Leader::There(addr, _) => {
                 request.headers_mut().insert(CALLER, call.header()?);
-                self.pass_on(request, &addr).await.map_err(Undelivered::into_status)
+                // Nodes ask again the moment that a leader dies, when it still counts as heard.
+                let tried = (call.path == OPEN_TUNNEL).then_some(addr.as_str());
+                self.pass_on(request, &addr, deadline)
+                    .await
+                    .map_err(|error| error.into_status(self.why_no_leader(tried)))
             }
         }
     }
@@ -205,6 +211,7 @@ impl Inner {
         loop {
             let found = self.leader(call.passed_on, deadline).await.map_err(|status| told(status, touched))?;
             let body = Body::new(Full::new(message.clone()));
+            let mut tried = None;
             let answer = match found {
                 // It was sent again since, when another led, and answered perhaps.
                 Leader::Here(_) if self.is_of_another_term(&parts.headers) => {
@@ -217,7 +224,8 @@ impl Inner {
                 Leader::There(addr, term) => {
                     parts.headers.insert(TERM, term.into());
                     parts.headers.insert(CALLER, call.header()?);
-                    let answer = self.pass_on(Request::from_parts(parts.clone(), body), &addr).await;
+                    let answer = self.pass_on(Request::from_parts(parts.clone(), body), &addr, deadline).await;
+                    tried = Some(addr);
                     parts.headers.remove(CALLER);
                     parts.headers.remove(TERM);
                     answer
@@ -228,6 +236,12 @@ impl Inner {
             match answer {
                 Ok(response) if again && response.headers().contains_key(UNTOUCHED_METADATA) => {}
                 Ok(mut response) => {
+                    // Who has led when this manager last heard of it does not know why it is still asked.
+                    if response.headers().contains_key(UNTOUCHED_METADATA)
+                        && let Some(words) = self.raft.closed_port(None)
+                    {
+                        return Err(told(Error::new(ErrorKind::NoQuorum, words).untouched().into(), touched));
+                    }
                     if touched {
                         response.headers_mut().remove(UNTOUCHED_METADATA);
                     }
@@ -236,7 +250,7 @@ impl Inner {
                 Err(undelivered) if again && undelivered.may_be_sent_again(call) => {
                     touched |= matches!(undelivered, Undelivered::Unknown);
                 }
-                Err(error) => return Err(told(error.into_status(), touched)),
+                Err(error) => return Err(told(error.into_status(self.why_no_leader(tried.as_deref())), touched)),
             }
             self.clock.sleep(self.timing.scale(100)).await;
         }
@@ -280,10 +294,31 @@ impl Inner {
         };
         let left = deadline.saturating_duration_since(self.clock.instant());
         let found = self.clock.limit(left, wait).await;
-        found.ok().flatten().ok_or_else(|| no_leader().untouched().into())
+        found.ok().flatten().ok_or_else(|| self.why_no_leader(None).untouched().into())
     }
 
-    async fn pass_on(&self, request: Request<Body>, addr: &str) -> Result<Response<Body>, Undelivered> {
+    /// Nobody is advised to recover a swarm that only has a port closed.
+    fn why_no_leader(&self, tried: Option<&str>) -> Error {
+        self.raft.closed_port(tried).map_or_else(no_leader, |words| Error::new(ErrorKind::NoQuorum, words))
+    }
+
+    /// Returns at `deadline` or later, when nothing is answered by `channel`: a leader that answers may take its time. Where no
+    /// connection comes about, each request that waits for one would have an attempt of its own, one after the other.
+    async fn stays_silent(&self, channel: Channel, deadline: Instant) {
+        let limit = self.timing.sign_of_life();
+        self.clock.sleep(deadline.saturating_duration_since(self.clock.instant() + limit)).await;
+        // A failure is the request's, too, which knows better whether it was sent.
+        while self.clock.limit(limit, is_answered(channel.clone())).await.is_ok() {
+            self.clock.sleep(self.timing.quiet()).await;
+        }
+    }
+
+    async fn pass_on(
+        &self,
+        request: Request<Body>,
+        addr: &str,
+        deadline: Instant,
+    ) -> Result<Response<Body>, Undelivered> {
         let channel = self.peers.lane(addr, lane(request.uri().path())).map_err(|_| Undelivered::Never)?;
         let mut leadership = self.leadership.clone();
         let replaced = async {
@@ -293,9 +328,11 @@ impl Inner {
             // If it lives, it says what became of the request.
             self.clock.sleep(self.timing.follower()).await;
         };
+        let silent = self.stays_silent(channel.clone(), deadline);
         // Not cancel safe, nor meant to be: when another manager leads, the old one's answer may never come.
         let result = tokio::select! {
             result = channel.oneshot(request) => result,
+            () = silent => return Err(Undelivered::Unknown),
             () = replaced => {
                 self.peers.forget(addr);
                 return Err(Undelivered::Unknown);
@@ -334,10 +371,10 @@ impl Undelivered {
         matches!(self, Self::Never) || call.path.starts_with("/skep.v1.Control/")
     }
 
-    fn into_status(self) -> Status {
+    fn into_status(self, why: Error) -> Status {
         match self {
-            Self::Never => no_leader().untouched().into(),
-            Self::Unknown => no_leader().into(),
+            Self::Never => why.untouched().into(),
+            Self::Unknown => why.into(),
         }
     }
 }

@@ -6,7 +6,7 @@
 //! a member that was cut off deposes nobody when it is back. **A leader whose port refuses is dead**, and is followed as
 //! soon as its lease is over; one that is only silent is given [`Timing::leader_silence`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -24,24 +24,44 @@ use super::types::{Node, RaftId, TypeConfig};
 use crate::surroundings::{Clock, Surroundings};
 use crate::timing::Timing;
 
+/// What a [`PreVote`] shows of another member, also where only one of the two can call the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Sign {
+    /// It has asked: so it runs, and hears of no leader.
+    Asks,
+    /// It has answered that it leads.
+    Leads,
+}
+
 /// When this member last heard of a leader, or gave a candidate its vote.
 #[derive(Debug, Clone)]
 pub(super) struct Contact {
     at: Arc<Mutex<Instant>>,
+    signs: Arc<Mutex<BTreeMap<(Sign, RaftId), Instant>>>,
     clock: Arc<dyn Clock>,
 }
 
 impl Contact {
     /// Just now: a member that starts gives the leader time to find it.
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { at: Arc::new(Mutex::new(clock.instant())), clock }
+        Self { at: Arc::new(Mutex::new(clock.instant())), signs: Arc::default(), clock }
     }
 
     pub(super) fn note(&self) {
         *self.at.lock().unwrap_or_else(PoisonError::into_inner) = self.clock.instant();
     }
 
-    fn silence(&self) -> Duration {
+    fn note_sign(&self, sign: Sign, member: RaftId) {
+        self.signs.lock().unwrap_or_else(PoisonError::into_inner).insert((sign, member), self.clock.instant());
+    }
+
+    /// Whether `member` has given that sign within `limit`.
+    pub(super) fn has_sign(&self, sign: Sign, member: RaftId, limit: Duration) -> bool {
+        let at = self.signs.lock().unwrap_or_else(PoisonError::into_inner).get(&(sign, member)).copied();
+        at.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
+    }
+
+    pub(super) fn silence(&self) -> Duration {
         self.clock.instant().saturating_duration_since(*self.at.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -75,6 +95,14 @@ impl Elections {
         }
         let hears_of_none = self.contact.silence() > self.timing.lease();
         if hears_of_none && candidate.last_log_id >= self.log.last_log_id() { Answer::Yes } else { Answer::No }
+    }
+
+    /// Notes that the member on this node has sent a [`PreVote`].
+    pub(super) fn note_question(&self, node_id: &str) {
+        let known = self.raft.metrics().borrow().membership_config.clone();
+        for (id, _) in known.membership().nodes().filter(|(_, node)| node.node_id == node_id) {
+            self.contact.note_sign(Sign::Asks, *id);
+        }
     }
 
     /// Whether that very member answers where `node` says. The question changes nothing there.
@@ -142,7 +170,8 @@ impl Elections {
             return false;
         }
         let is = |wanted: Answer| answers.iter().filter(move |(_, answer)| *answer == wanted).map(|(id, _)| *id);
-        if is(Answer::Leads).next().is_some() {
+        if let Some(leader) = is(Answer::Leads).next() {
+            self.contact.note_sign(Sign::Leads, leader);
             // It is only late: this machine is busy, or the way here is broken.
             return false;
         }
@@ -169,8 +198,7 @@ mod tests {
 
     #[test]
     fn a_majority_of_both_configurations_is_needed() {
-        let nodes =
-            |ids: &[u64]| ids.iter().map(|id| (*id, Node::default())).collect::<std::collections::BTreeMap<_, _>>();
+        let nodes = |ids: &[u64]| ids.iter().map(|id| (*id, Node::default())).collect::<BTreeMap<_, _>>();
         let old = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes(&[1, 2, 3]));
         assert!(is_majority(&old, &BTreeSet::from([1, 3])));
         assert!(!is_majority(&old, &BTreeSet::from([1, 4, 5])));

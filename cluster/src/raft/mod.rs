@@ -15,6 +15,7 @@ mod machine;
 mod membership;
 mod network;
 mod node;
+mod one_way;
 mod record;
 mod room;
 mod seal;

@@ -12,6 +12,7 @@ use super::types::{RaftId, TypeConfig};
 use crate::api::RaftMessage;
 use crate::api::raft_server::{Raft, RaftServer};
 use crate::store::LEVEL;
+use crate::wire::Caller;
 
 /// The service `Raft`. The caller has been found to be a manager before it gets here.
 pub(crate) struct RaftService {
@@ -70,6 +71,9 @@ impl Raft for RaftService {
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
+        if let Some(caller) = request.extensions().get::<Caller>() {
+            self.elections.note_question(caller.node_id.as_str());
+        }
         let question = self.decode(request)?;
         self.encode(&self.elections.answer(question))
     }

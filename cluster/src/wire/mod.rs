@@ -20,7 +20,7 @@ pub(crate) use complaints::Complaints;
 pub use identity::Caller;
 pub(crate) use identity::{IdentityError, identity_of, unit_of};
 pub(crate) use managers::Managers;
-pub(crate) use peers::{Lane, channel_to_node};
+pub(crate) use peers::{Lane, channel_to_node, is_answered};
 pub use peers::{Peers, channel_with};
 pub(crate) use places::Places;
 pub(crate) use server::{Line, Peer, serve};

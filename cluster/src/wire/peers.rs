@@ -17,6 +17,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::tls::MANAGER_NAME;
 use super::{CALL_WINDOW, CONNECTION_WINDOW, Tls, WireError};
+use crate::api::GetRootCaRequest;
+use crate::api::ca_client::CaClient;
 use crate::model::NodeId;
 use crate::surroundings::Clock;
 use crate::timing::Timing;
@@ -117,6 +119,11 @@ impl Peers {
     pub(crate) fn forget_all(&self) {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
+}
+
+/// Whether a manager answers by this connection. It is asked what needs neither its disk nor a leader.
+pub(crate) async fn is_answered(channel: Channel) -> bool {
+    CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await.is_ok()
 }
 
 /// A connection with a fixed configuration: for what a node does before it has a certificate.

@@ -155,9 +155,9 @@ impl Calls {
 
 /// Somebody at a manager's socket.
 #[derive(Clone)]
-struct Socket {
-    running: Running,
-    caller: Caller,
+pub(super) struct Socket {
+    pub(super) running: Running,
+    pub(super) caller: Caller,
 }
 
 impl Service<http::Request<Body>> for Socket {

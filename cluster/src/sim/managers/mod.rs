@@ -4,6 +4,8 @@
 mod clients;
 mod clock;
 mod disk;
+#[cfg(test)]
+mod firewalls;
 mod machine;
 mod network;
 

@@ -41,6 +41,8 @@ struct Ways {
     running: BTreeMap<String, Running>,
     /// From one address to another nothing gets through.
     cut: BTreeSet<(String, String)>,
+    /// The one cannot call the other, but answers its calls.
+    closed: BTreeSet<(String, String)>,
     /// Messages are late, lost and doubled more often than not.
     rough: bool,
 }
@@ -75,6 +77,11 @@ impl Network {
         self.ways().cut.insert((from.to_owned(), to.to_owned()));
     }
 
+    #[cfg(test)]
+    pub(super) fn close(&self, from: &str, to: &str) {
+        self.ways().closed.insert((from.to_owned(), to.to_owned()));
+    }
+
     pub(super) fn set_rough(&self, rough: bool) {
         self.ways().rough = rough;
     }
@@ -83,6 +90,7 @@ impl Network {
     pub(super) fn heal(&self) {
         let mut ways = self.ways();
         ways.cut.clear();
+        ways.closed.clear();
         ways.rough = false;
     }
 
@@ -110,7 +118,8 @@ impl Way {
     fn is_cut(&self, back: bool) -> bool {
         let from = self.from.addr.map(|addr| addr.to_string()).unwrap_or_default();
         let ends = if back { (self.to.clone(), from) } else { (from, self.to.clone()) };
-        self.network.ways().cut.contains(&ends)
+        let ways = self.network.ways();
+        ways.cut.contains(&ends) || (!back && ways.closed.contains(&ends))
     }
 
     async fn connect(self) -> io::Result<DuplexStream> {

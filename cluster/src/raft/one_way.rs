@@ -1,0 +1,43 @@
+//! Managers of which one can call the other, and not the other way round, as behind a firewall: how that shows, and in what words.
+
+use std::time::Duration;
+
+use super::election::Sign;
+use super::node::{Member, RaftNode};
+use super::types::RaftId;
+
+const REMEDY: &str = "Open that TCP port to all nodes, in the firewalls of the machines and between them.";
+
+impl RaftNode {
+    /// Whether a member has looked for a leader here within `limit`.
+    pub(crate) fn has_called(&self, member: RaftId, limit: Duration) -> bool {
+        self.elections.contact.has_sign(Sign::Asks, member, limit)
+    }
+
+    /// Whether a member calls this one, and does not answer it.
+    pub(crate) fn only_calls(&self, member: RaftId) -> bool {
+        self.has_called(member, self.settings.timing.leader_silence()) && !self.is_reachable(member)
+    }
+
+    /// Why a request finds no leader, if it is not that managers are gone. It could not be passed on to the address `tried`.
+    pub(crate) fn closed_port(&self, tried: Option<&str>) -> Option<String> {
+        let (contact, timing, own) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
+        if contact.silence() <= timing.leader_silence() {
+            let addr = self.leadership().borrow().leader.clone()?.addr;
+            let is_heard = tried == Some(addr.as_str()) && contact.silence() <= timing.lease();
+            return is_heard.then(|| {
+                format!("The swarm has a leader, but the manager at {own} cannot connect to it at {addr}. {REMEDY}")
+            });
+        }
+        let members = self.members();
+        let leads = |member: &&Member| contact.has_sign(Sign::Leads, member.raft_id, timing.lease());
+        if let Some(Member { addr, .. }) = members.iter().find(leads) {
+            return Some(format!(
+                "The swarm has a leader ({addr}), but it cannot connect to the manager at {own}. {REMEDY} Until then, use \
+                 another manager."
+            ));
+        }
+        let addr = &members.iter().find(|member| self.only_calls(member.raft_id))?.addr;
+        Some(format!("The swarm does not have a leader. A manager is online, but does not answer at {addr}. {REMEDY}"))
+    }
+}

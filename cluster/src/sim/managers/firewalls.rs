@@ -1,0 +1,78 @@
+//! Managers that can call, and cannot be called.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::Swarm;
+use super::clients::Socket;
+use super::network::Running;
+use crate::api::control_client::ControlClient;
+use crate::api::{ListNodesRequest, Node};
+use crate::store::Store;
+
+impl Swarm {
+    /// One that the first of its managers leads.
+    async fn at_rest() -> Self {
+        let swarm = Self::found(1).await.unwrap();
+        swarm.pass(10).await;
+        assert!(swarm.manager(0).manager.raft().leads());
+        swarm
+    }
+
+    async fn pass(&self, seconds: u64) {
+        self.clock.sleep(Duration::from_secs(seconds)).await;
+    }
+
+    fn manager(&self, number: usize) -> Running {
+        self.network.running(&self.machines[number].addr()).unwrap()
+    }
+
+    fn term(&self, number: usize) -> u64 {
+        self.manager(number).manager.raft().leadership().borrow().term
+    }
+
+    fn close(&self, from: usize, to: usize) {
+        self.network.close(&self.machines[from].addr(), &self.machines[to].addr());
+    }
+
+    fn close_port(&self, of: usize) {
+        (0..self.machines.len()).filter(|from| *from != of).for_each(|from| self.close(from, of));
+    }
+
+    async fn nodes(&self, at: usize) -> Result<Vec<Node>, String> {
+        let socket = Socket { running: self.manager(at), caller: self.machines[at].caller.clone() };
+        let answer = ControlClient::new(socket).list_nodes(ListNodesRequest {}).await;
+        answer.map(|answer| answer.into_inner().nodes).map_err(|status| status.message().to_owned())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_alone_cannot_call_the_leader_says_so_in_time_and_deposes_nobody() {
+    let swarm = Swarm::at_rest().await;
+    let term = swarm.term(0);
+    swarm.close(1, 0);
+    // So that it has no connection.
+    swarm.machines[1].lose_power();
+    swarm.pass(20).await;
+    let asked = join_all((0..8).map(|_| swarm.nodes(1)));
+    let answers = swarm.clock.limit(Duration::from_secs(15), asked).await.unwrap();
+    let words: Vec<String> = answers.into_iter().map(Result::unwrap_err).collect();
+    assert!(words.iter().any(|words| words.contains("cannot connect to it at 10.0.0.1:2377. Open")), "{words:?}");
+    assert_eq!(swarm.term(0), term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_cannot_be_called_is_named_and_knows_why_it_finds_no_new_leader() {
+    let swarm = Swarm::at_rest().await;
+    swarm.close_port(1);
+    swarm.pass(10).await;
+    let nodes = swarm.nodes(1).await.unwrap();
+    assert_eq!(nodes[1].manager_status.as_ref().unwrap().trouble, "it runs: is 10.0.0.2:2377 closed by a firewall?");
+    // It lacks an entry, and is not elected.
+    swarm.manager(0).manager.raft().propose(Vec::new()).await.unwrap();
+    swarm.machines[0].lose_power();
+    swarm.pass(20).await;
+    let words = swarm.nodes(1).await.unwrap_err();
+    assert!(words.contains("it cannot connect to the manager at 10.0.0.2:2377. Open"), "{words}");
+}
