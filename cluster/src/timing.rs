@@ -87,6 +87,11 @@ impl Timing {
         self.scale(5000)
     }
 
+    /// A port at which a new connection is not answered within this time counts as closed. One lost packet is sent again in it.
+    pub(crate) fn reach(self) -> Duration {
+        self.scale(1500)
+    }
+
     /// Limit of a small request between nodes.
     pub(crate) fn request(self) -> Duration {
         self.scale(10_000)

@@ -16,9 +16,10 @@ mod usage;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use skep_common::duration::nanoseconds;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::Stream;
@@ -60,6 +61,9 @@ const STREAM_DEPTH: usize = 4;
 /// The level of the state from which on managers know what nodes report of their networks.
 const REPORTS_SINCE: u32 = 1;
 
+/// Finds out whether nodes are silent because this manager could not be called.
+pub(crate) type Excuse = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
 /// The service; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Dispatcher {
@@ -82,6 +86,7 @@ struct Shared {
     tables: watch::Sender<Arc<Tables>>,
     complete_sets: Semaphore,
     complaints: Complaints,
+    excuse: OnceLock<Excuse>,
 }
 
 impl Dispatcher {
@@ -108,8 +113,15 @@ impl Dispatcher {
                 looks: Looks::default(),
                 tables: watch::Sender::default(),
                 complete_sets: Semaphore::new(feeds::COMPLETE_AT_ONCE),
+                excuse: OnceLock::new(),
             }),
         }
+    }
+
+    /// With what is asked before any node is marked as down.
+    pub(crate) fn with_excuse(self, excuse: Excuse) -> Self {
+        self.shared.excuse.get_or_init(|| excuse);
+        self
     }
 
     /// Where it puts what tasks use, for who looks at it.
@@ -240,6 +252,12 @@ impl Shared {
 
     /// Marks nodes as down. Who registers meanwhile is not.
     async fn give_up(&self, expired: &[NodeId]) {
+        if let Some(excuse) = self.excuse.get()
+            && excuse().await
+        {
+            self.sessions.expect(expired.iter(), self.period());
+            return;
+        }
         let now_ns = self.surroundings.clock.now_ns();
         let sessions = self.sessions.clone();
         let changed = self.nodes.make(expired.to_vec(), move |node| {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -27,11 +28,11 @@ use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::ca::{CaService, Outside};
 use crate::client::REQUEST_BYTES_MAX;
 use crate::control::ControlService;
-use crate::dispatcher::Dispatcher;
+use crate::dispatcher::{Dispatcher, Excuse};
 use crate::images::Broker;
 use crate::logs::LogBroker;
 use crate::model::{ManagerStatus, NodeId};
-use crate::raft::{FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings};
+use crate::raft::{FileSystem, Leadership, Member, MembershipService, Node, Port, RaftNode, RaftSettings};
 use crate::scheduler::{Hearsay, Merits};
 use crate::store::{LEVEL, ProposeError, Store};
 use crate::surroundings::Surroundings;
@@ -293,6 +294,7 @@ async fn lead(
     stop: CancellationToken,
 ) {
     let mut leadership = raft.leadership();
+    let port = Arc::new(Port::new(raft.clone()));
     loop {
         let mut predecessor = None;
         let has_won = |now: &Leadership| {
@@ -315,7 +317,7 @@ async fn lead(
         tracing::info!("this manager leads");
         let term = stop.child_token();
         let brains = TaskTracker::new();
-        routes.send_replace(Some(start_brains(&raft, &parts, predecessor, &brains, &term)));
+        routes.send_replace(Some(start_brains(&raft, &parts, &port, predecessor, &brains, &term)));
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => {}
@@ -374,7 +376,14 @@ fn hearsay(images: &Broker, dispatcher: &Dispatcher) -> Hearsay {
     Arc::new(move |image| Merits { having: images.having(image), busy: dispatcher.loads() })
 }
 
-/// The node of the leader whom this member has followed last, if it has not answered within the time that a worker has to come back.
+fn excuse(port: Arc<Port>) -> Excuse {
+    Box::new(move || {
+        let port = port.clone();
+        async move { port.look().await }.boxed()
+    })
+}
+
+/// The node of the leader whom this member has followed last, if it was not heard of within the time that a worker has to come back.
 async fn fallen(raft: Arc<RaftNode>, parts: Parts, predecessor: Option<Member>) -> Option<NodeId> {
     let predecessor = predecessor?;
     let waited = parts.timing.return_of_node();
@@ -382,19 +391,22 @@ async fn fallen(raft: Arc<RaftNode>, parts: Parts, predecessor: Option<Member>) 
     // One that was demoted is not asked any more.
     let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
     // What it has answered before this one led, as to a manager that had just been started, says nothing.
-    (is_member && !raft.has_answered(predecessor.raft_id, waited)).then(|| predecessor.node_id.into())
+    let is_heard = raft.has_answered(predecessor.raft_id, waited) || raft.has_called(predecessor.raft_id, waited);
+    (is_member && !is_heard).then(|| predecessor.node_id.into())
 }
 
 fn start_brains(
     raft: &Arc<RaftNode>,
     parts: &Parts,
+    port: &Arc<Port>,
     predecessor: Option<Member>,
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) -> Routes {
     let store: Arc<dyn Store> = raft.clone();
     let given = || parts.surroundings.clone();
-    let dispatcher = Dispatcher::new(store.clone(), parts.timing, given(), stop.clone());
+    let dispatcher =
+        Dispatcher::new(store.clone(), parts.timing, given(), stop.clone()).with_excuse(excuse(port.clone()));
     let logs = LogBroker::new(store.clone(), given(), stop.clone());
     let control =
         ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), parts.timing, given(), stop.clone())
@@ -407,6 +419,10 @@ fn start_brains(
     tasks.spawn({
         let (raft, stop) = (raft.clone(), stop.clone());
         async move { raft.keep_level(&stop).await }
+    });
+    tasks.spawn({
+        let (port, stop) = (port.clone(), stop.clone());
+        async move { stop.run_until_cancelled(port.watch()).await }
     });
     tasks.spawn(control.clone().run());
     tasks.spawn({

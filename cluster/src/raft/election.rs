@@ -112,6 +112,20 @@ impl Elections {
         !matches!(answer, Answer::Gone | Answer::Silent)
     }
 
+    /// Whether another member says that it leads.
+    pub(super) async fn another_leads(&self) -> bool {
+        let now = self.raft.metrics().borrow().clone();
+        let mut asked = Vec::new();
+        for (id, node) in now.membership_config.membership().nodes().filter(|(id, _)| **id != now.id) {
+            let mut network = self.network.clone();
+            asked.push(async move {
+                let connection = network.new_client(*id, node).await;
+                connection.pre_vote(PreVote { last_log_id: None }, self.timing.heartbeat()).await
+            });
+        }
+        join_all(asked).await.contains(&Answer::Leads)
+    }
+
     /// Leads, follows or stands, until openraft stops.
     pub(super) async fn run(self) {
         while let Ok(pause) = self.turn().await {

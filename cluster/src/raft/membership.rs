@@ -16,7 +16,7 @@ use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembership;
 use crate::api::{
     GetRootCaRequest, JoinRaftRequest, JoinRaftResponse, LeaveRaftRequest, LeaveRaftResponse, PositionRequest,
-    PositionResponse, RaftMember, StoreAction, TakeOverRequest, TakeOverResponse,
+    PositionResponse, RaftMember, ReachRequest, ReachResponse, StoreAction, TakeOverRequest, TakeOverResponse,
 };
 use crate::model::{self, ManagerStatus, NodeRole};
 use crate::store::{LEVEL, ProposeError, Store, update};
@@ -64,6 +64,24 @@ pub(crate) enum MembershipError {
     /// openraft refuses.
     #[error("raft: {0}")]
     Core(String),
+}
+
+/// While it lives, a leader sends no heartbeats and writes nothing.
+struct Silence<'a>(&'a RaftNode);
+
+impl<'a> Silence<'a> {
+    fn begin(node: &'a RaftNode) -> Self {
+        node.handing_over.send_replace(true);
+        node.raft.runtime_config().heartbeat(false);
+        Self(node)
+    }
+}
+
+impl Drop for Silence<'_> {
+    fn drop(&mut self) {
+        self.0.raft.runtime_config().heartbeat(true);
+        self.0.handing_over.send_replace(false);
+    }
 }
 
 impl RaftNode {
@@ -182,32 +200,46 @@ impl RaftNode {
         let successor =
             self.members().into_iter().find(|m| m.voter && m.raft_id != self.id && self.is_reachable(m.raft_id));
         let successor = successor.ok_or(MembershipError::Last)?;
-        self.handing_over.send_replace(true);
-        self.raft.runtime_config().heartbeat(false);
-        let outcome = self.hand_over_to(&successor).await;
-        self.raft.runtime_config().heartbeat(true);
-        self.handing_over.send_replace(false);
-        outcome
+        self.hand_over_to(&successor).await
     }
 
-    async fn hand_over_to(&self, successor: &Member) -> Result<(), MembershipError> {
+    /// The same to that one. Cancel safe.
+    pub(super) async fn hand_over_to(&self, successor: &Member) -> Result<(), MembershipError> {
+        let _silence = Silence::begin(self);
         let timing = self.settings.timing;
         let unreachable = |reason: String| MembershipError::Unreachable { addr: successor.addr.clone(), reason };
         self.settings.surroundings.clock.sleep(timing.scale(100) + timing.lease()).await;
-        let channel = self.settings.peers.channel(&successor.addr).map_err(|error| unreachable(error.to_string()))?;
-        let mut request = Request::new(TakeOverRequest {});
-        request.set_timeout(timing.request());
-        RaftMembershipClient::new(channel)
-            .take_over(request)
-            .await
-            .map_err(|status| unreachable(status.message().to_owned()))?;
-        let id = self.id;
-        self.raft
-            .wait(Some(timing.leader_wait()))
-            .metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != id), "another leader")
-            .await
-            .map_err(|error| MembershipError::Timeout(error.to_string()))?;
-        Ok(())
+        // Where this member's port refuses, the others have not waited to be asked.
+        if !self.elections.another_leads().await {
+            let channel =
+                self.settings.peers.channel(&successor.addr).map_err(|error| unreachable(error.to_string()))?;
+            let mut request = Request::new(TakeOverRequest {});
+            request.set_timeout(timing.request());
+            RaftMembershipClient::new(channel)
+                .take_over(request)
+                .await
+                .map_err(|status| unreachable(status.message().to_owned()))?;
+        }
+        let (id, wait) = (self.id, self.raft.wait(Some(timing.leader_wait())));
+        let followed =
+            wait.metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != id), "another leader");
+        // Cancel safe: the one arm only waits, the other only asks.
+        tokio::select! {
+            followed = followed => followed.map(drop).map_err(|error| MembershipError::Timeout(error.to_string())),
+            error = self.look_for_successor() => Err(error),
+        }
+    }
+
+    /// A leader that cannot be called learns of the next only by the answer to a heartbeat. That is sent when all follow the next:
+    /// before, it would hold up the election, or be answered without a leader's name. Returns if raft has stopped.
+    async fn look_for_successor(&self) -> MembershipError {
+        loop {
+            let is_elected = self.elections.another_leads().await;
+            self.settings.surroundings.clock.sleep(self.settings.timing.heartbeat()).await;
+            if is_elected && let Err(error) = self.raft.trigger().heartbeat().await {
+                return MembershipError::Core(error.to_string());
+            }
+        }
     }
 
     async fn drop_member(&self, raft_id: RaftId) -> Result<(), MembershipError> {
@@ -436,6 +468,11 @@ impl RaftMembership for MembershipService {
         let raft: &openraft::Raft<TypeConfig> = &self.raft.raft;
         raft.trigger().elect().await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(TakeOverResponse {}))
+    }
+
+    async fn reach(&self, request: Request<ReachRequest>) -> Result<Response<ReachResponse>, Status> {
+        let wanted = request.into_inner().raft_ids;
+        Ok(Response::new(ReachResponse { raft_ids: self.raft.reach(&wanted).await }))
     }
 
     async fn position(&self, _request: Request<PositionRequest>) -> Result<Response<PositionResponse>, Status> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -117,6 +117,25 @@ async fn a_slow_commit_gives_no_dead_node_more_time() {
     assert_eq!(down, ["node0", "node1"]);
     stop.cancel();
     running.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_node_is_down_for_a_leader_that_could_not_be_called() {
+    let store = Hampered::new(&VirtualClock::new(), 1).await;
+    let was_closed = AtomicBool::new(true);
+    let excuse = move || std::future::ready(was_closed.swap(false, Ordering::Relaxed)).boxed();
+    let dispatcher = dispatcher(&store, &CancellationToken::new()).with_excuse(Box::new(excuse));
+    let silent = async {
+        let _session = register(&dispatcher, 0).await;
+        for is_down in [false, true] {
+            store.clock.sleep(Duration::from_secs(30)).await;
+            assert_eq!(store.view().nodes()["node0"].is_down(), is_down);
+        }
+    };
+    tokio::select! {
+        () = dispatcher.run(async { None }) => panic!("it ends when it is told to"),
+        () = silent => {}
+    }
 }
 
 /// Has a node without tasks in a swarm whose store is hampered as `talk` says.

@@ -40,7 +40,7 @@ pub(crate) fn rule(path: &str) -> Option<(Access, Place)> {
         // By every node, at a port of its own.
         ("Layers", "Fetch") => (Access::Node, Place::Here),
         ("Moves", "TellAddress") => (Access::Manager, Place::Here),
-        ("RaftMembership", "TakeOver" | "Position") => (Access::Manager, Place::Here),
+        ("RaftMembership", "TakeOver" | "Position" | "Reach") => (Access::Manager, Place::Here),
         ("RaftMembership", "JoinRaft" | "LeaveRaft") | ("Images", "List") | ("Control", _) => {
             (Access::Manager, Place::Leader)
         }

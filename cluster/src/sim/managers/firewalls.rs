@@ -76,3 +76,20 @@ async fn a_follower_that_cannot_be_called_is_named_and_knows_why_it_finds_no_new
     let words = swarm.nodes(1).await.unwrap_err();
     assert!(words.contains("it cannot connect to the manager at 10.0.0.2:2377. Open"), "{words}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_cannot_be_called_gives_way_once() {
+    let swarm = Swarm::at_rest().await;
+    swarm.close_port(0);
+    swarm.wait("another leads", |all| all[1..].iter().any(|one| one.manager.raft().leads())).await.unwrap();
+    swarm.pass(15).await;
+    let next = swarm.running().into_iter().find(|one| one.manager.raft().leads()).unwrap();
+    let former = swarm.manager(0).manager.raft().id();
+    assert!(next.manager.raft().has_called(former, Duration::from_secs(3)), "it is not taken for dead");
+    let term = swarm.term(1);
+    swarm.nodes(1).await.unwrap();
+    swarm.pass(40).await;
+    swarm.network.heal();
+    swarm.pass(10).await;
+    assert_eq!((swarm.term(0), swarm.term(1)), (term, term));
+}
