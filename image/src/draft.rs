@@ -57,7 +57,7 @@ impl Draft {
     pub fn add_layer(&mut self, archive: impl Read) -> Result<Digest, LoadError> {
         let number = self.diff_ids.len();
         let [copy, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
-        let mut incoming = Incoming::new(archive, Some(&copy), None, Arc::default())?;
+        let mut incoming = Incoming::new(archive, Some(&copy), None, Arc::default())?.eager();
         let staged =
             stage(&mut incoming, &directory).map_err(|error| LoadError::of_layer(&format!("{}", number + 1), error))?;
         self.held.layers.insert(staged.diff_id);

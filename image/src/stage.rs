@@ -11,13 +11,19 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rustix::fs::{Advice, fadvise};
+
 use crate::digest::{Digest, Hasher};
 use crate::store::{ImageStore, IoContext, LayerRecord, StoreError};
 use crate::unpack::{Decoded, PieceReader, UnpackError, decode, pieces, unpack};
+
+/// In parts of so many bytes an [`Incoming::eager`] copy goes to the disk.
+const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// Why a stream did not become a layer.
 #[derive(Debug)]
@@ -49,6 +55,8 @@ pub(crate) struct Incoming<R> {
     expected: Option<Digest>,
     hasher: Hasher,
     received: u64,
+    /// Up to here the copy is on its way to the disk; `None`: it goes there when the kernel likes.
+    written_back: Option<u64>,
     consumed: Arc<AtomicU64>,
     failure: Option<StageError>,
 }
@@ -66,14 +74,31 @@ impl<R: Read> Incoming<R> {
             None => None,
         };
         let hasher = expected.map_or_else(Hasher::new, Hasher::like);
-        Ok(Incoming { source, copy, expected: expected.copied(), hasher, received: 0, consumed, failure: None })
+        Ok(Incoming {
+            source,
+            copy,
+            expected: expected.copied(),
+            hasher,
+            received: 0,
+            written_back: None,
+            consumed,
+            failure: None,
+        })
+    }
+
+    /// For who waits for the disk in the end: that is given the copy while the rest is being hashed and unpacked.
+    pub(crate) fn eager(self) -> Self {
+        Self { written_back: Some(0), ..self }
     }
 
     fn keep(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
-        match &mut self.copy {
-            Some((file, path)) => file.write_all(bytes).during("write", path),
-            None => Ok(()),
+        let Some((file, path)) = &mut self.copy else { return Ok(()) };
+        if let Some(from) = self.written_back.filter(|from| self.received >= from + WRITEBACK_BYTES) {
+            // Linux begins to write what is dirty there, and does not wait (posix_fadvise(2)). Failures are the sync's to tell.
+            fadvise(&*file, from, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed).ok();
+            self.written_back = Some(from + WRITEBACK_BYTES);
         }
+        file.write_all(bytes).during("write", path)
     }
 }
 

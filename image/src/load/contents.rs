@@ -140,7 +140,7 @@ impl Reader<'_> {
         let shown = claimed.unwrap_or_else(|| shown_name(&file.name));
         let tell = |current| self.progress.layer(&shown, LayerEvent::Loading { current, total: file.size });
         let data = Told { data, read: 0, told: 0, tell };
-        let mut incoming = Incoming::new(data, Some(&copy), claimed.as_ref(), Arc::default())?;
+        let mut incoming = Incoming::new(data, Some(&copy), claimed.as_ref(), Arc::default())?.eager();
         match stage(&mut incoming, &directory) {
             Ok(staged) => {
                 self.progress.layer(&shown, LayerEvent::Loading { current: file.size, total: file.size });
