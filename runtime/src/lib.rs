@@ -49,7 +49,7 @@ mod said;
 mod shim;
 mod streams;
 
-pub use copy::{Change, ChangeKind, Owner, PathStatus, Placement, pack_here, unpack_here};
+pub use copy::{Change, ChangeKind, Owner, PathStatus, Placement, archive_pipe, pack_here, unpack_here};
 pub use error::{Error, Result};
 pub use events::{Event, EventReader, Journal, Subject};
 pub use lifecycle::create::Created;

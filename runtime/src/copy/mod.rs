@@ -15,6 +15,8 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use nix::fcntl::{FcntlArg, fcntl};
+
 use crate::error::{Error, Result};
 use crate::kernel::filesystem::set_apart;
 use crate::kernel::user::resolve_below;
@@ -31,6 +33,22 @@ pub use unpack::Placement;
 /// Directories within each other that are copied. Real trees are far from it; one without an end would take all of the
 /// agent's descriptors.
 const LEVELS_MAX: usize = 256;
+
+/// An archive is written in pieces of so many bytes: each wakes its reader.
+const PIECE_BYTES: usize = 128 << 10;
+
+/// A pipe for an archive, with room for several pieces: who packs and who unpacks work at the same time instead of in turns.
+///
+/// # Errors
+/// If there are no descriptors left.
+pub fn archive_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
+    /// What anybody may ask for, unless `fs.pipe-max-size` was lowered (pipe(7)).
+    const ROOM_BYTES: i32 = 1 << 20;
+    let (reader, writer) = io::pipe()?;
+    // A smaller one does, too.
+    fcntl(&writer, FcntlArg::F_SETPIPE_SZ(ROOM_BYTES)).ok();
+    Ok((reader, writer))
+}
 
 /// Whose the files are that are put into a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::ffi::{CStr, CString, OsStr, OsString};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use tar::{Builder, EntryType, Header};
 use xattr::FileExt;
 
 use super::changes::{Change, ChangeKind, compare};
-use super::{LEVELS_MAX, Named, at, too_deep};
+use super::{LEVELS_MAX, Named, PIECE_BYTES, at, too_deep};
 use crate::kernel::OwnIds;
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
 
@@ -67,7 +67,7 @@ pub(super) fn pack_changes(upper: &Path, image: &Path, archive: &mut dyn Write) 
 
 /// An archive that is made.
 struct Packer<'a> {
-    archive: Builder<&'a mut dyn Write>,
+    archive: Builder<BufWriter<&'a mut dyn Write>>,
     /// The first name of each file that has several, by device and inode, and how many more there are.
     names: HashMap<(u64, u64), (PathBuf, libc::nlink_t)>,
     /// By which ids the files' owners are seen, if not as the container does.
@@ -76,7 +76,7 @@ struct Packer<'a> {
 
 impl<'a> Packer<'a> {
     fn new(archive: &'a mut dyn Write, ids: Option<OwnIds>) -> Self {
-        let mut archive = Builder::new(archive);
+        let mut archive = Builder::new(BufWriter::with_capacity(PIECE_BYTES, archive));
         archive.preserve_absolute(true);
         Self { archive, names: HashMap::new(), ids }
     }
@@ -222,7 +222,7 @@ impl<'a> Packer<'a> {
 }
 
 /// Says what the header of the next entry cannot: capabilities, and a name that would be another there.
-fn extend(archive: &mut Builder<&mut dyn Write>, name: &Path, capability: Option<&[u8]>) -> io::Result<()> {
+fn extend(archive: &mut Builder<impl Write>, name: &Path, capability: Option<&[u8]>) -> io::Result<()> {
     let name = name.as_os_str().as_bytes();
     let path = (name.starts_with(b"./") || name == b"/").then_some(("path", name));
     let key = format!("SCHILY.xattr.{CAPABILITY}");

@@ -50,7 +50,7 @@ impl Engine {
     ) -> Result<()> {
         let placement = if replaces { Placement::InPlaceOf } else { Placement::Within };
         let runtime = self.runtime()?;
-        let (mut reader, mut writer) = io::pipe().map_err(Error::Pipe)?;
+        let (mut reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
         thread::scope(|scope| {
             let copying = scope.spawn(move || -> skep_runtime::Result<()> {
                 runtime.copy_in(name, path, placement, owner, &mut reader)?;

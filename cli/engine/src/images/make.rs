@@ -214,7 +214,7 @@ fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
 
 /// Puts what a container has changed on top; false where that is nothing, which is no layer.
 fn add_changes(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -> Result<bool> {
-    let (reader, mut writer) = io::pipe().map_err(Error::Pipe)?;
+    let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
     std::thread::scope(|scope| {
         let packing = scope.spawn(move || runtime.pack_changes(id, pause, &mut writer));
         // It has the only end to read from: whoever packs notices where it gives up.

@@ -5,7 +5,7 @@ use std::thread;
 
 use anyhow::{Result, anyhow, bail};
 use skep_common::human;
-use skep_runtime::{Error, Owner, Placement, pack_here, unpack_here};
+use skep_runtime::{Error, Owner, Placement, archive_pipe, pack_here, unpack_here};
 
 use crate::args::container::{Copy, CopyFlags};
 use crate::context::Node;
@@ -13,7 +13,7 @@ use crate::context::Node;
 /// `cp`
 pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
     let runtime = node.runtime()?;
-    let (mut reader, mut writer) = io::pipe()?;
+    let (mut reader, mut writer) = archive_pipe()?;
     let way = way(&args.source, &args.destination)?;
     let (theirs, ours) = match way.clone() {
         Way::Out { from, path, to } => thread::scope(|scope| {
