@@ -6,7 +6,7 @@
 //! There is no window against replays: one that has forgotten its counter, since a node was started anew, would be deaf until
 //! the next key. What somebody records can be sent again within the life of a key, and is then what it was.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 
@@ -208,6 +208,10 @@ pub(crate) fn try_out(socket: &NetlinkSocket) -> io::Result<()> {
 
 /// Makes what is there as it should be. New keys are in place before packets are sealed with them.
 pub(crate) fn change(socket: &NetlinkSocket, before: &Sealing, wanted: &Sealing) -> io::Result<()> {
+    let (replaced, unused) = outdated(before, wanted);
+    for way in replaced {
+        remove_association(socket, way)?;
+    }
     for (way, seal) in wanted.associations.iter().filter(|(way, seal)| !before.has(**way, seal)) {
         if before.associations.contains_key(way) {
             remove_association(socket, *way)?;
@@ -221,11 +225,19 @@ pub(crate) fn change(socket: &NetlinkSocket, before: &Sealing, wanted: &Sealing)
         for course in before.policies.keys().filter(|course| !wanted.policies.contains_key(course)) {
             remove_policy(socket, *course)?;
         }
-        for way in before.associations.keys().filter(|way| !wanted.associations.contains_key(way)) {
-            remove_association(socket, *way)?;
+        for way in unused {
+            remove_association(socket, way)?;
         }
     }
     Ok(())
+}
+
+/// The associations that are wanted no more: those that have to make room for one from another address, since the kernel knows each by
+/// its receiver and its index alone, and the rest.
+fn outdated(before: &Sealing, wanted: &Sealing) -> (Vec<Way>, Vec<Way>) {
+    let needed: BTreeSet<_> = wanted.associations.keys().map(|way| (way.to, way.spi)).collect();
+    let unwanted = before.associations.keys().copied().filter(|way| !wanted.associations.contains_key(way));
+    unwanted.partition(|way| needed.contains(&(way.to, way.spi)))
 }
 
 /// What a node's keys come to: with whom it exchanges sealed packets, and which ones have to be. The others know it as `own`;
@@ -255,7 +267,19 @@ fn spi(from: Ipv4Addr, number: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::intent::NumberedSeal;
     use crate::netlink::wire::HEADER_LENGTH;
+
+    #[test]
+    fn an_association_makes_room_for_the_same_from_another_address() {
+        let [own, inner, node] = [1, 2, 3].map(|host| Ipv4Addr::new(192, 0, 2, host));
+        let key = NumberedSeal { number: 1, seal: Seal::default() };
+        let peers = [SealedPeer { node, outgoing: key, incoming: vec![key] }];
+        let [before, wanted] = [own, inner].map(|local| sealing(own, local, 4789, Some(peers.as_slice())));
+        let (replaced, unused) = outdated(&before, &wanted);
+        assert_eq!(replaced, [Way { from: own, to: node, spi: spi(own, 1) }]);
+        assert_eq!(unused, [Way { from: node, to: own, spi: spi(node, 1) }]);
+    }
 
     #[test]
     fn hostile_keys_and_rules_are_read_or_passed_over() {
