@@ -41,7 +41,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::Conflict`].
-    async fn check_network_name(&self, request: &CreateRequest) -> Result<()> {
+    pub(crate) async fn check_network_name(&self, request: &CreateRequest) -> Result<()> {
         if !self.is_in_swarm() || request.config_only == Some(true) {
             return Ok(());
         }

@@ -269,6 +269,8 @@ fn a_name_comes_before_the_beginning_of_another_networks_id() {
     one.skep(&["network", "create", "--driver", "overlay", "meadow"]).fails_saying(1, &["already exists"]);
     let file = lab.directory().join("stack.yaml");
     std::fs::write(&file, "services: {a: {image: busybox}}\nnetworks: {default: {name: meadow}}\n").unwrap();
+    let plan = one.skep(&["stack", "plan", "-c", file.to_str().unwrap(), "app"]);
+    assert!(plan.stdout.contains("will be refused: network with name meadow already exists"), "{plan}");
     one.skep(&["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "app"]).fails_saying(1, &["already exists"]);
 
     one.skep(&["run", "-d", "--name", "after", "--network", name, "busybox", "sleep", "1000"]).ok();

@@ -29,6 +29,14 @@ impl Swarm {
                 step.refuse(error.to_string());
                 None
             });
+            let free = match &step.asked {
+                // The managers do not know this machine's own networks.
+                Asked::Network(request) => self.engine().check_network_name(request).await,
+                _ => Ok(()),
+            };
+            if let Err(error) = free {
+                step.refuse(error.to_string());
+            }
             trials.push(Trial { change });
         }
         if trials.iter().all(|trial| trial.change.is_none()) {
