@@ -32,7 +32,10 @@ pub(crate) fn of_flags(args: &Update) -> Result<Edit> {
         },
         networks: Change { removed: args.network_rm.clone(), added: networks.collect::<Result<_>>()? },
         container_labels: pairs(&args.container_label_rm, &args.container_label_add),
-        env: Change { removed: args.env_rm.clone(), added: env::resolved(&args.env_add, env::of_process) },
+        env: Change {
+            removed: args.env_rm.clone(),
+            added: env::merged(&[], &args.env_add).map_err(|error| anyhow!(error))?,
+        },
         groups: list(&args.group_rm, &args.group_add),
         dns_nameservers: Change { removed: addresses(&args.dns_rm), added: addresses(&args.dns_add) },
         dns_search: list(&args.dns_search_rm, &args.dns_search_add),
@@ -118,6 +121,11 @@ mod tests {
         assert_eq!((edit.replicas, edit.force), (Some(3), true));
         let set = edit.set.task_template.container_spec.unwrap();
         assert_eq!((set.image.as_deref(), set.user.as_deref(), set.args), (Some("nginx:2"), Some("7"), None));
+    }
+
+    #[test]
+    fn a_variable_without_a_value_is_kept() {
+        assert_eq!(read("skep service update --env-add UNSET_A web").env.added, ["UNSET_A"]);
     }
 
     #[test]
