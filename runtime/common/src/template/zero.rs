@@ -64,7 +64,7 @@ const LISTS: [&str; 24] = [
     "VirtualIPs",
 ];
 
-const MAPS: [&str; 3] = ["DriverOpts", "Labels", "Sysctls"];
+const MAPS: [&str; 4] = ["DriverOpts", "Labels", "Sysctls", "Tmpfs"];
 
 const STRINGS: [&str; 15] = [
     "AllocationError",
@@ -132,7 +132,7 @@ const NULL_LISTS: [&str; 25] = [
 ];
 
 /// Maps that JSON may have as null.
-const NULL_MAPS: [&str; 6] = ["ExposedPorts", "LogOpts", "Options", "PortBindings", "Tmpfs", "Volumes"];
+const NULL_MAPS: [&str; 5] = ["ExposedPorts", "LogOpts", "Options", "PortBindings", "Volumes"];
 
 /// How a field that is null is printed: Go knows whether it is one of no elements.
 pub(super) fn printed(name: &str) -> Item {
