@@ -78,7 +78,10 @@ impl Facts {
             lookup(env, self.variables(task)?),
         ];
         let template = template::compile_with(text, lookups).map_err(|words| failed(Some(&words)))?;
-        let filled = self.render(&template).map_err(|_| failed(missing.get().map(String::as_str)))?;
+        let filled = self.render(&template).map_err(|words| {
+            let costly = words.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
+            failed(missing.get().map(String::as_str).or(costly))
+        })?;
         Ok(filled.into_bytes())
     }
 
@@ -154,6 +157,8 @@ mod tests {
         assert_eq!(app(text).unwrap(), "web:hunter2@host1");
         let error = app(r#"{{secret "other"}}"#).unwrap_err().to_string();
         assert_eq!(error, "config it cannot be expanded: secret target other not found");
+        let error = app("{{range 100000}}{{end}}").unwrap_err().to_string();
+        assert_eq!(error, "config it cannot be expanded: it takes too much");
         for hostile in [
             r#"{{index (secret "password") "x"}}"#,
             r#"{{(secret "password").Length}}"#,

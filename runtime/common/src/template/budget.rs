@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use gotmpl::parse::{ActionNode, CommandNode, Expr, ListNode, Node, PipeNode, Pos, TextNode};
 use gotmpl::{Result, Template, Value as Item};
 
-use super::functions;
+use super::{TOO_COSTLY, functions};
 
 /// The function that counts. No template can name it itself.
 const COUNT: &str = ".count";
@@ -56,7 +56,8 @@ pub(super) fn count_list(list: &mut ListNode) {
 fn count_pipe(pipe: &mut PipeNode) {
     for mut command in std::mem::take(&mut pipe.commands) {
         // A lookup costs the same however large that is in which it looks.
-        let is_lookup = matches!(command.args.first(), Some(Expr::Identifier(_, name)) if name.starts_with('.'));
+        let looks = |name: &str| name.starts_with('.') || matches!(name, "index" | "len");
+        let is_lookup = matches!(command.args.first(), Some(Expr::Identifier(_, name)) if looks(name.as_str()));
         for (index, argument) in command.args.iter_mut().enumerate() {
             if let Expr::Pipe(_, inner) = argument {
                 count_pipe(inner);
@@ -84,13 +85,20 @@ pub(super) fn add(template: Template, bytes: usize) -> Template {
     let spent = Arc::new(AtomicUsize::new(0));
     let spend = move |cost: usize| match cost <= bytes && spent.fetch_add(cost, Ordering::Relaxed) + cost <= bytes {
         true => Ok(()),
-        false => functions::fail(format!("it takes more than {} steps or {bytes} bytes to expand", bytes / STEP)),
+        false => functions::fail(format!("{TOO_COSTLY}: more than {} steps or {bytes} bytes", bytes / STEP)),
     };
-    let (on_join, on_printf) = (spend.clone(), spend.clone());
+    let (on_index, on_join, on_printf) = (spend.clone(), spend.clone(), spend.clone());
     template
         .func(COUNT, move |items| {
             spend(STEP + weights(items))?;
             Ok(items.first().cloned().unwrap_or(Item::Nil))
+        })
+        .func("index", move |items| {
+            // For a key that is missing, all others are looked at.
+            if let [map @ Item::Map(_), ..] = items {
+                on_index(weight(map))?;
+            }
+            functions::index(items)
         })
         .func("join", move |items| {
             if let [Item::List(words), separator, ..] = items {

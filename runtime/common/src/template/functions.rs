@@ -107,7 +107,7 @@ fn same(items: &[Item]) -> Result<Item> {
 }
 
 /// Go knows the type of what a map does not have: of strings it is the empty one.
-fn index(items: &[Item]) -> Result<Item> {
+pub(super) fn index(items: &[Item]) -> Result<Item> {
     let mut found = argument(items, 0)?.clone();
     for key in &items[1..] {
         found = match (&found, key) {

@@ -14,6 +14,9 @@ use serde_json::Value;
 /// The field of a row that holds its labels, and that templates call: `{{.Label "key"}}`.
 pub const METHOD: &str = "Label";
 
+/// What the error says of a template that is beyond its bounds.
+pub const TOO_COSTLY: &str = "it takes too much";
+
 /// What the template of a setting may cost, in bytes. The leader expands one for each task.
 const SETTING_BYTES: usize = 1 << 20;
 /// The same of a file's.

@@ -171,6 +171,7 @@ fn counting_changes_nothing() {
         r#"a {{printf "%03d %s %v" .State.Pid "x" .Empty | upper}} {{join .Args ","}} {{"b" | printf "%[1]s%[1]s"}}"#,
         r#"{{range $at, $word := .Args}}{{if eq $at 0}}{{continue}}{{else if $word}}{{$word}}{{end}}{{end}}"#,
         r#"{{define "a"}}<{{.}}>{{end}}{{$pid := (.State).Pid}}{{template "a" $pid}}{{or 1 (index .Args 9)}}{{.Empty}}"#,
+        r#"{{$all := split (printf "%999d" 1) ""}}{{range 100}}{{index $all .}}{{len $all}}{{end}}"#,
     ] {
         check(text, &container(), &compile_verbatim(text).unwrap().render(&container()).unwrap());
     }
