@@ -68,10 +68,10 @@ pub(crate) fn write(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8
         version: view.version(),
         saved_at_ns: now_ns,
         release: env!("CARGO_PKG_VERSION").to_owned(),
-        nodes: view.nodes().size(),
-        services: view.services().size(),
-        networks: view.networks().size(),
-        tasks: view.tasks().size(),
+        nodes: view.nodes().len(),
+        services: view.services().len(),
+        networks: view.networks().len(),
+        tasks: view.tasks().len(),
         sha256: String::new(),
     };
     let internal = |error: &dyn std::error::Error| Error::new(ErrorKind::Internal, error.to_string());

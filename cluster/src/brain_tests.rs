@@ -346,7 +346,7 @@ async fn what_is_committed_later_than_it_is_answered_is_not_made_twice() {
     store.watch().wait_for(|view| !view.nodes().is_empty()).await.unwrap();
     // Long enough for many a decision.
     tokio::time::sleep(pause * 100).await;
-    assert_eq!(store.view().nodes().size(), 1);
+    assert_eq!(store.view().nodes().len(), 1);
     cancel.cancel();
     running.await.unwrap();
 }

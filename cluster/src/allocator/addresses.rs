@@ -228,7 +228,7 @@ impl Space {
     fn read(view: &View, network: &Network) -> Option<Self> {
         let parts: Vec<Part> = network.ipam.iter().filter_map(Part::new).collect();
         (!parts.is_empty()).then_some(())?;
-        let bare_nodes = view.nodes().size() - view.nodes_in(&NodeGroup::Unavailable).count();
+        let bare_nodes = view.nodes().len() - view.nodes_in(&NodeGroup::Unavailable).count();
         let mut space = Self { parts, unplaced: 0, bare_nodes };
         for node in view.nodes_of_network(&network.id) {
             space.bare_nodes -= usize::from(node.may_take_tasks());

@@ -140,7 +140,7 @@ fn from_pools(view: &View, taken: &Taken<'_>, ingress: bool) -> Result<Ipv4Net, 
         true => INGRESS_SIZE,
         // Somebody asked for another than the usual one.
         false if size != SUBNET_SIZE_DEFAULT => size,
-        false => size_for(view.nodes().size()),
+        false => size_for(view.nodes().len()),
     };
     let large = |pool: &Ipv4Net| size.min(wanted.max(pool.prefix_len().saturating_add(POOL_SHARE)));
     // Where no large one is left, one of the usual size has to do.

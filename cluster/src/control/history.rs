@@ -210,7 +210,7 @@ async fn who_writes_at_the_same_time_is_committed_together() {
         client.send(create, async |request| client.control.create_service(request).await)
     });
     assert!(futures::future::join_all(made).await.iter().all(Result::is_ok));
-    assert_eq!(store.view().services().size(), 100);
+    assert_eq!(store.view().services().len(), 100);
     assert!(store.view().version() <= 10, "{} transactions", store.view().version());
 }
 
@@ -300,7 +300,7 @@ async fn the_allocator_has_no_turn_before_it_is_known_what_was_given_out() {
         assert!(turn.try_lock().is_err(), "what the service was given may be given to another");
         let running = tokio::spawn(control.run());
         drop(turn.lock().await);
-        assert_eq!(store.view().services().size(), 1, "it was committed before");
+        assert_eq!(store.view().services().len(), 1, "it was committed before");
         stop.cancel();
         running.await.unwrap();
     }

@@ -25,7 +25,7 @@ fn find<K: Ord + Borrow<str>, V>(
     }
     let mut matches: Vec<Arc<V>> = named.filter(|found| is_there(found)).collect();
     if matches.is_empty() {
-        let from = all.range::<str, _>((Bound::Included(reference), Bound::Unbounded));
+        let from = all.range::<_, str>((Bound::Included(reference), Bound::Unbounded));
         let begin_so = from.take_while(|(id, _)| (*id).borrow().starts_with(reference)).map(|(_, found)| found);
         matches.extend(begin_so.filter(|found| is_there(found)).cloned());
     }

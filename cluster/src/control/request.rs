@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(create(request("c", "late")).await.unwrap_err().kind(), ErrorKind::NoQuorum);
         assert_eq!(create(request("d", "late")).await.unwrap_err().kind(), ErrorKind::Conflict, "it is there by now");
         create(request("c", "late")).await.unwrap();
-        assert_eq!(store.view().services().size(), 2);
+        assert_eq!(store.view().services().len(), 2);
     }
 
     #[tokio::test]

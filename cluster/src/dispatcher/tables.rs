@@ -18,8 +18,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use imbl::OrdMap;
 use prost::Message;
-use rpds::RedBlackTreeMapSync;
 
 use super::entries::{bare, entries, node_name, reach};
 use crate::api::{AssignmentsMessage, EncodedChanges, ManagerPeer};
@@ -38,7 +38,7 @@ const RECENT_MIN: usize = 1 << 12;
 pub(crate) struct Table {
     /// Of the view that changed it last.
     version: u64,
-    entries: RedBlackTreeMapSync<Key, Assignment>,
+    entries: OrdMap<Key, Assignment>,
     recent: Recent<Key>,
     steps: Arc<Steps>,
 }
@@ -69,12 +69,7 @@ impl Table {
 
     /// An empty one. Who knew it before `version` knows another one.
     fn new(version: u64) -> Self {
-        Self {
-            version,
-            entries: RedBlackTreeMapSync::new_sync(),
-            recent: Recent::after(version),
-            steps: Arc::default(),
-        }
+        Self { version, entries: OrdMap::new(), recent: Recent::after(version), steps: Arc::default() }
     }
 
     /// Sets what the key names, or removes it; whether that differs from before.
@@ -83,10 +78,10 @@ impl Table {
             (None, None) => false,
             (Some(known), Some(entry)) if known.tells_the_same(entry) => false,
             (_, Some(entry)) => {
-                self.entries.insert_mut(key.clone(), entry.clone());
+                self.entries.insert(key.clone(), entry.clone());
                 true
             }
-            (Some(_), None) => self.entries.remove_mut(key),
+            (Some(_), None) => self.entries.remove(key).is_some(),
         }
     }
 
@@ -172,9 +167,9 @@ impl Common {
 pub(crate) struct Tables {
     view: Arc<View>,
     common: Arc<Common>,
-    by_network: RedBlackTreeMapSync<NetworkId, Table>,
+    by_network: OrdMap<NetworkId, Table>,
     /// The version that changed last what only this node is told.
-    own: RedBlackTreeMapSync<NodeId, u64>,
+    own: OrdMap<NodeId, u64>,
     /// Nodes that are not there were changed in this version or before.
     begun: u64,
 }
@@ -237,15 +232,15 @@ impl Tables {
             }
             different.insert(network.clone());
             if table.entries.is_empty() {
-                self.by_network.remove_mut(network);
+                self.by_network.remove(network);
                 continue;
             }
             (table.version, table.steps) = (version, Arc::default());
             if !is_new {
-                let most = table.entries.size().max(RECENT_MIN);
+                let most = table.entries.len().max(RECENT_MIN);
                 table.recent.note(version, set, most);
             }
-            self.by_network.insert_mut(network.clone(), table);
+            self.by_network.insert(network.clone(), table);
         }
         different
     }
@@ -320,7 +315,7 @@ impl Directory {
         };
         let other_ways = changed.nodes.iter().any(|id| ways(&before, id) != ways(&view, id));
         nodes.extend(carriers(&changed.networks));
-        nodes.iter().for_each(|id| self.tables.own.insert_mut(id.clone(), view.version()));
+        self.tables.own.extend(nodes.iter().map(|id| (id.clone(), view.version())));
         take_along(&before, &view, &mut changed);
         nodes.extend(carriers(&self.tables.bring(&before, &changed)));
         if changed.cluster || other_managers || other_ways {

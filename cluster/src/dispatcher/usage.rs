@@ -43,7 +43,7 @@ impl Loads {
         let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let loads = Arc::make_mut(&mut shared);
         loads.insert(node.clone(), quarters);
-        if loads.len() > view.nodes().size() {
+        if loads.len() > view.nodes().len() {
             loads.retain(|node, _| view.nodes().contains_key(node));
         }
     }

@@ -192,7 +192,7 @@ impl Active {
             let view = manager.raft().view();
             let managers = view.nodes().values().filter(|node| node.role == NodeRole::Manager).count();
             info.is_leader = manager.raft().leadership().borrow().leading;
-            info.node_count = u32::try_from(view.nodes().size()).unwrap_or(u32::MAX);
+            info.node_count = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
             info.manager_count = u32::try_from(managers).unwrap_or(u32::MAX);
             info.external_cas = view.cluster().map(|found| found.spec.external_cas.clone()).unwrap_or_default();
             info.set_placement_strategy(view.cluster().map(|found| found.placement_strategy()).unwrap_or_default());

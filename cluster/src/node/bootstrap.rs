@@ -281,7 +281,7 @@ mod tests {
             for (index, part) in parts(&view).into_iter().enumerate() {
                 view.apply(&part, index as u64 + 10).unwrap();
             }
-            assert!(view.cluster().is_some() && view.services().size() == 5);
+            assert!(view.cluster().is_some() && view.services().len() == 5);
             assert!(parts(&view).is_empty());
         }
     }

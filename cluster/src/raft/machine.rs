@@ -303,7 +303,7 @@ mod tests {
         for bytes in [newer, of_a_later_kind, b"\xff".to_vec()] {
             let mut view = View::default();
             assert_eq!(apply_one(&mut view, &entry(bytes)), Err(Newer));
-            assert_eq!((view.tasks().size(), view.version()), (0, 0));
+            assert_eq!((view.tasks().len(), view.version()), (0, 0));
         }
     }
 

@@ -127,7 +127,7 @@ impl TestMember {
 
     async fn has_tasks(&self, count: usize) {
         let mut views = self.node.watch();
-        tokio::time::timeout(LIMIT, views.wait_for(|view| view.tasks().size() == count)).await.unwrap().unwrap();
+        tokio::time::timeout(LIMIT, views.wait_for(|view| view.tasks().len() == count)).await.unwrap().unwrap();
     }
 
     async fn write(&self, ids: std::ops::Range<u32>) {
@@ -257,7 +257,7 @@ async fn a_dead_leader_is_followed_by_another() {
     first.stop().await;
     // Where both stand at the same moment, the one that leads first may not be the one that stays.
     let written = async {
-        while second.node.view().tasks().size() <= 10 {
+        while second.node.view().tasks().len() <= 10 {
             let next = tokio::select! {
                 () = second.leads() => &second,
                 () = third.leads() => &third,
@@ -360,14 +360,14 @@ async fn a_leader_that_was_restarted_knows_its_state_by_an_entry_of_its_own() {
     // So that the other is not elected.
     first.is_cut_off.store(true, Ordering::Relaxed);
     first.leads().await;
-    assert!(first.node.view().tasks().size() < 50);
+    assert!(first.node.view().tasks().len() < 50);
     let refused = first.node.propose(Vec::new()).await.unwrap_err();
     assert!(matches!(refused, ProposeError::NoQuorum), "{refused}");
 
     second.takes_nothing.store(false, Ordering::Relaxed);
     let entry = async { while first.node.propose(Vec::new()).await.is_err() {} };
     tokio::time::timeout(LIMIT, entry).await.unwrap();
-    assert_eq!(first.node.view().tasks().size(), 50);
+    assert_eq!(first.node.view().tasks().len(), 50);
     first.stop().await;
     second.stop().await;
 }

@@ -43,7 +43,7 @@ fn a_run_begins_when_it_is_due_and_leaves_so_much_history() {
     until_second(&mut world, 5);
     world.add_service("c", every_minute("done", Overlap::Allow)).unwrap();
     world.ticks(40);
-    assert_eq!((iteration(&world), world.view.tasks().size()), (None, 0), "not yet due");
+    assert_eq!((iteration(&world), world.view.tasks().len()), (None, 0), "not yet due");
     world.ticks(30);
     assert_eq!((iteration(&world), states(&world)), (Some(0), vec![TaskState::Complete]));
     world.ticks(10 * 60);

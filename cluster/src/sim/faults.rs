@@ -59,7 +59,7 @@ fn a_node_that_never_came_is_forgotten_after_a_day() {
     let unseen = |id: &str| create(Node { id: id.into(), spec: spec.clone(), ..Node::default() });
     world.commit(vec![unseen("interrupted"), unseen("late")]);
     world.ticks(3);
-    assert_eq!(world.view.nodes().size(), 3);
+    assert_eq!(world.view.nodes().len(), 3);
     world.change_node("late", |node| node.description = Some(NodeDescription::default()));
     world.pass(24 * 3600 * SECOND);
     world.ticks(3);
@@ -145,7 +145,7 @@ proptest! {
                     world.cut_off.remove(&node);
                     world.add_node(&node);
                 }
-                1 if known && world.view.nodes().size() > 1 => {
+                1 if known && world.view.nodes().len() > 1 => {
                     world.cut_off.insert(node.clone());
                     world.commit(vec![remove(ObjectKind::Node, &node)]);
                 }

@@ -251,7 +251,7 @@ async fn a_service_comes_up_is_scaled_and_goes() {
     };
     swarm.until_machines("every node knows all four", all_serving).await;
     swarm.change_spec("s", scale(1)).await;
-    swarm.until("one task is left", |view| view.tasks().size() == 1 && up(view, "s") == 1).await;
+    swarm.until("one task is left", |view| view.tasks().len() == 1 && up(view, "s") == 1).await;
     let one = |machines: &BTreeMap<_, Machine>| machines.values().map(|m| m.containers().len()).sum::<usize>() == 1;
     swarm.until_machines("one container is left", one).await;
 }
@@ -385,7 +385,7 @@ async fn a_late_clean_up_spares_the_tasks_that_came_meanwhile() {
     let gone = |machines: &BTreeMap<String, Machine>| !machines["node0"].containers().contains_key("stranger");
     swarm.until_machines("the stranger is gone", gone).await;
     assert_eq!(live(&swarm.machines), 2);
-    assert_eq!(swarm.store.view().tasks().size(), 2, "none was replaced");
+    assert_eq!(swarm.store.view().tasks().len(), 2, "none was replaced");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -64,7 +64,7 @@ fn scaling_down_to_nothing_frees_everything() {
     world.update_service("s", scale(2)).unwrap();
     world.ticks(4);
     assert_eq!(world.up("s").len(), 2);
-    assert_eq!(world.view.tasks().size(), 2);
+    assert_eq!(world.view.tasks().len(), 2);
     assert!(world.view.services()["s"].update_status.is_none());
     world.update_service("s", scale(0)).unwrap();
     world.ticks(4);

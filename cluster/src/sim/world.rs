@@ -227,7 +227,7 @@ impl World {
             id: id.into(),
             description: Some(description(id)),
             status: NodeStatus { state: NodeState::Ready, ..NodeStatus::default() },
-            data_path_addr: format!("192.168.1.{}", self.view.nodes().size() % 250 + 1),
+            data_path_addr: format!("192.168.1.{}", self.view.nodes().len() % 250 + 1),
             ..Node::default()
         };
         self.commit(vec![create(node)]);

@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::sync::Arc;
 
-use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
+use imbl::{OrdMap, OrdSet};
 
 use super::view::Table;
 use crate::model::{Blob, Network, Service};
@@ -36,12 +36,12 @@ impl Named for Blob {
 #[derive(Debug, Clone)]
 pub(super) struct NamedTable<K: Ord, V> {
     objects: Table<K, V>,
-    names: RedBlackTreeSetSync<(Arc<str>, K)>,
+    names: OrdSet<(Arc<str>, K)>,
 }
 
 impl<K: Ord, V> Default for NamedTable<K, V> {
     fn default() -> Self {
-        Self { objects: RedBlackTreeMapSync::new_sync(), names: RedBlackTreeSetSync::new_sync() }
+        Self { objects: OrdMap::new(), names: OrdSet::new() }
     }
 }
 
@@ -60,19 +60,21 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
 
     /// Puts the object in the place of the one with its id, if there is one.
     pub(super) fn put(&mut self, id: K, object: V) {
-        let before = self.objects.get::<str>(id.borrow()).map(|before| before.called());
-        if before != Some(object.called()) {
-            let before = before.map(|name| (Arc::from(name), id.clone()));
-            before.into_iter().for_each(|before| _ = self.names.remove_mut(&before));
-            self.names.insert_mut((object.called().into(), id.clone()));
+        let now = Arc::new(object);
+        let before = self.objects.insert(id.clone(), now.clone());
+        let before = before.as_ref().map(|before| before.called());
+        if before != Some(now.called()) {
+            if let Some(name) = before {
+                self.names.remove(&(Arc::from(name), id.clone()));
+            }
+            self.names.insert((now.called().into(), id));
         }
-        self.objects.insert_mut(id, Arc::new(object));
     }
 
     /// Whether there was one.
     pub(super) fn remove(&mut self, id: &str) -> bool {
-        let before = self.objects.get_key_value(id).map(|(id, before)| (Arc::from(before.called()), id.clone()));
-        before.is_some_and(|before| self.names.remove_mut(&before)) && self.objects.remove_mut(id)
+        let before = self.objects.remove_with_key(id);
+        before.is_some_and(|(id, before)| self.names.remove(&(Arc::from(before.called()), id)).is_some())
     }
 }
 
@@ -81,22 +83,40 @@ mod tests {
     use super::*;
     use crate::model::{Annotations, ServiceId, ServiceSpec};
 
+    fn put(table: &mut NamedTable<ServiceId, Service>, id: &str, name: &str) {
+        let annotations = Annotations { name: name.into(), ..Annotations::default() };
+        let spec = ServiceSpec { annotations, ..ServiceSpec::default() };
+        table.put(id.into(), Service { id: id.into(), spec, ..Service::default() });
+    }
+
     #[test]
     fn a_name_leads_to_all_that_have_it_now() {
         let mut table = NamedTable::<ServiceId, Service>::default();
-        let mut put = |id: &str, name: &str| {
-            let annotations = Annotations { name: name.into(), ..Annotations::default() };
-            let spec = ServiceSpec { annotations, ..ServiceSpec::default() };
-            table.put(id.into(), Service { id: id.into(), spec, ..Service::default() });
-        };
         let given = [("b", "web"), ("a", "web"), ("c", "web2"), ("d", "db"), ("d", "db2")];
-        given.into_iter().for_each(|(id, name)| put(id, name));
+        given.into_iter().for_each(|(id, name)| put(&mut table, id, name));
         let called = |table: &NamedTable<_, Service>, name: &str| {
             table.called(name).map(|service| service.id.to_string()).collect::<Vec<_>>()
         };
         assert_eq!((called(&table, "web"), called(&table, "we")), (vec!["a".to_owned(), "b".into()], vec![]));
         assert_eq!((called(&table, "db"), called(&table, "db2")), (vec![], vec!["d".to_owned()]));
         assert!(table.remove("a") && !table.remove("a"));
-        assert_eq!((called(&table, "web"), table.all().size()), (vec!["b".to_owned()], 3));
+        assert_eq!((called(&table, "web"), table.all().len()), (vec!["b".to_owned()], 3));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn so_it_does_among_many(steps in proptest::collection::vec((0..200_u8, proptest::option::of(0..60_u8)), 0..500)) {
+            let mut table = NamedTable::<ServiceId, Service>::default();
+            for (id, name) in steps {
+                match name {
+                    Some(name) => put(&mut table, &id.to_string(), &name.to_string()),
+                    None => _ = table.remove(&id.to_string()),
+                }
+            }
+            for name in (0..60).map(|name| name.to_string()) {
+                let all = table.all().values().filter(|service| service.name() == name);
+                assert!(table.called(&name).map(|service| &service.id).eq(all.map(|service| &service.id)));
+            }
+        }
     }
 }

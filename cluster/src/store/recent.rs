@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use rpds::RedBlackTreeMapSync;
+use imbl::OrdMap;
 
 use super::View;
 use super::view::key;
@@ -13,7 +13,7 @@ use crate::model::{AttachmentId, BlobId, NetworkId, NodeId, ServiceId, TaskId};
 /// The keys of what changed, by the version in which it did; of the newest changes only. A clone costs nothing.
 #[derive(Debug, Clone)]
 pub(crate) struct Recent<K> {
-    steps: RedBlackTreeMapSync<u64, Arc<[K]>>,
+    steps: OrdMap<u64, Arc<[K]>>,
     /// Keys in all steps.
     kept: usize,
     /// What changed up to this version is not known.
@@ -23,7 +23,7 @@ pub(crate) struct Recent<K> {
 impl<K> Recent<K> {
     /// Knows what will change after `version`.
     pub(crate) fn after(version: u64) -> Self {
-        Self { steps: RedBlackTreeMapSync::new_sync(), kept: 0, forgotten: version }
+        Self { steps: OrdMap::new(), kept: 0, forgotten: version }
     }
 
     /// Notes what changed in `version`, greater than all before, and forgets the oldest of more than `most` keys.
@@ -32,11 +32,11 @@ impl<K> Recent<K> {
             return;
         }
         self.kept += keys.len();
-        self.steps.insert_mut(version, keys.into());
+        self.steps.insert(version, keys.into());
         while self.kept > most
-            && let Some((first, count)) = self.steps.first().map(|(version, keys)| (*version, keys.len()))
+            && let Some((first, count)) = self.steps.get_min().map(|(version, keys)| (*version, keys.len()))
         {
-            self.steps.remove_mut(&first);
+            self.steps.remove(&first);
             self.kept -= count;
             self.forgotten = first;
         }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
+use imbl::{HashMap, OrdMap};
 use skep_common::duration::SECOND_NS;
 
 use crate::api::{RequestDone, StoreTransaction};
@@ -19,8 +19,8 @@ const REMEMBERED_MIN: usize = 500;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Requests {
     /// In no order, and never gone through: their names are random, and a tree of them would be walked in memory that is cold.
-    answers: HashTrieMapSync<Arc<str>, Arc<str>>,
-    by_version: RedBlackTreeMapSync<(u64, Arc<str>), i64>,
+    answers: HashMap<Arc<str>, Arc<str>>,
+    by_version: OrdMap<(u64, Arc<str>), i64>,
 }
 
 impl Requests {
@@ -36,19 +36,19 @@ impl Requests {
         for (id, answer) in std::iter::once((request_id, answer)).chain(also).filter(|(id, _)| !id.is_empty()) {
             self.insert(id, answer, version, *time_ns);
         }
-        while let Some((oldest, done_ns)) = self.by_version.first().map(|(done, done_ns)| (done.clone(), *done_ns))
-            && (self.by_version.size() > REMEMBERED_MAX
-                || self.by_version.size() > REMEMBERED_MIN && done_ns.saturating_add(REMEMBERED_NS) < *time_ns)
+        while let Some((oldest, done_ns)) = self.by_version.get_min().map(|(done, done_ns)| (done.clone(), *done_ns))
+            && (self.by_version.len() > REMEMBERED_MAX
+                || self.by_version.len() > REMEMBERED_MIN && done_ns.saturating_add(REMEMBERED_NS) < *time_ns)
         {
-            self.by_version.remove_mut(&oldest);
-            self.answers.remove_mut(&oldest.1);
+            self.by_version.remove(&oldest);
+            self.answers.remove(&oldest.1);
         }
     }
 
     fn insert(&mut self, id: &str, answer: &str, version: u64, time_ns: i64) {
         let id: Arc<str> = id.into();
-        self.answers.insert_mut(id.clone(), answer.into());
-        self.by_version.insert_mut((version, id), time_ns);
+        self.answers.insert(id.clone(), answer.into());
+        self.by_version.insert((version, id), time_ns);
     }
 
     /// All, the oldest first.
@@ -92,7 +92,7 @@ mod tests {
         }
         let later = StoreTransaction { time_ns: 6 + REMEMBERED_NS, ..StoreTransaction::default() };
         requests.remember(&later, 9000);
-        assert_eq!((requests.written().len(), requests.answers.size()), (REMEMBERED_MIN, REMEMBERED_MIN));
+        assert_eq!((requests.written().len(), requests.answers.len()), (REMEMBERED_MIN, REMEMBERED_MIN));
         assert_eq!(requests.answer("r4004"), Some("a4004"), "whose clock was set knows what has just been done");
     }
 }

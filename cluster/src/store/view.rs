@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
+use imbl::{OrdMap, OrdSet};
 
 use super::groups::{NodeGroup, ServiceGroup};
 use super::happened::{self, Told};
@@ -61,9 +61,9 @@ const RECENT_MAX: usize = 1 << 16;
 const EVENTS_MAX: usize = 2048;
 
 /// All objects of a kind, by id.
-pub(crate) type Table<K, V> = RedBlackTreeMapSync<K, Arc<V>>;
+pub(crate) type Table<K, V> = OrdMap<K, Arc<V>>;
 /// The objects that belong to others, by the others' ids.
-type Index<Owner, K, V> = RedBlackTreeMapSync<Owner, Table<K, V>>;
+type Index<Owner, K, V> = OrdMap<Owner, Table<K, V>>;
 
 /// All objects at one version. Never changed while somebody looks at it. A clone costs nothing, and a change copies only the way
 /// to what it changes: two versions share the rest.
@@ -93,7 +93,7 @@ pub(crate) struct View {
     tasks_by_node: Index<NodeId, TaskId, Task>,
     tasks_by_network: Index<NetworkId, TaskId, Task>,
     /// Those that are not assigned to a node, and have not ended.
-    unassigned: RedBlackTreeSetSync<TaskId>,
+    unassigned: OrdSet<TaskId>,
 }
 
 impl View {
@@ -498,41 +498,38 @@ impl View {
     }
 
     fn insert_node(&mut self, node: Node) {
-        let (before, now) = (self.nodes.get(&node.id).cloned(), Arc::new(node));
+        let now = Arc::new(node);
+        let before = self.nodes.insert(now.id.clone(), now.clone());
         self.reindex_node(before.as_ref(), Some(&now));
-        self.nodes.insert_mut(now.id.clone(), now);
     }
 
     fn insert_task(&mut self, task: Task) {
-        let (before, now) = (self.tasks.get(&task.id).cloned(), Arc::new(task));
+        let now = Arc::new(task);
+        let before = self.tasks.insert(now.id.clone(), now.clone());
         self.reindex(before.as_ref(), Some(&now));
-        self.tasks.insert_mut(now.id.clone(), now);
     }
 
     fn delete(&mut self, kind: ObjectKind, id: &str) {
         match kind {
-            ObjectKind::Cluster => self.clusters.remove_mut(id),
+            ObjectKind::Cluster => _ = self.clusters.remove(id),
             ObjectKind::Node => {
-                let before = self.nodes.get(id).cloned();
+                let before = self.nodes.remove(id);
                 self.reindex_node(before.as_ref(), None);
-                self.nodes.remove_mut(id)
             }
             ObjectKind::Service => {
                 let before = self.services.all().get(id);
                 follow(&mut self.services_by_group, before, None, |service| &service.id, ServiceGroup::of);
-                self.services.remove(id)
+                self.services.remove(id);
             }
-            ObjectKind::Network => self.networks.remove(id),
-            ObjectKind::Attachment => self.attachments.remove_mut(id),
-            ObjectKind::Blob => self.blobs.remove(id),
+            ObjectKind::Network => _ = self.networks.remove(id),
+            ObjectKind::Attachment => _ = self.attachments.remove(id),
+            ObjectKind::Blob => _ = self.blobs.remove(id),
             ObjectKind::Task => {
-                if let Some(task) = self.tasks.get(id).cloned() {
-                    self.reindex(Some(&task), None);
-                }
-                self.tasks.remove_mut(id)
+                let before = self.tasks.remove(id);
+                self.reindex(before.as_ref(), None);
             }
-            ObjectKind::Unspecified => false,
-        };
+            ObjectKind::Unspecified => {}
+        }
     }
 
     /// Follows a node that was `before` and is `now`.
@@ -551,15 +548,15 @@ impl View {
         follow(&mut self.tasks_by_network, before, now, |task| &task.id, networks);
         let is_unassigned = |task: &&Arc<Task>| task.state() < TaskState::Assigned;
         match (before.filter(is_unassigned), now.filter(is_unassigned)) {
-            (None, Some(task)) => self.unassigned.insert_mut(task.id.clone()),
-            (Some(task), None) => _ = self.unassigned.remove_mut(&task.id),
+            (None, Some(task)) => _ = self.unassigned.insert(task.id.clone()),
+            (Some(task), None) => _ = self.unassigned.remove(&task.id),
             _ => {}
         }
     }
 }
 
 fn put<K: Ord + Clone, V>(table: &mut Table<K, V>, object: V, id: impl Fn(&V) -> &K) {
-    table.insert_mut(id(&object).clone(), Arc::new(object));
+    table.insert(id(&object).clone(), Arc::new(object));
 }
 
 /// The networks on which a node has an address.
@@ -579,17 +576,17 @@ fn follow<Owner: Ord + Clone, K: Ord + Clone, V>(
     if let Some(before) = before {
         for former in owners(before).iter().filter(|former| !owned.contains(former)) {
             let Some(objects) = index.get_mut(former) else { continue };
-            objects.remove_mut(id(before));
+            objects.remove(id(before));
             if objects.is_empty() {
-                index.remove_mut(former);
+                index.remove(former);
             }
         }
     }
     let Some(now) = now else { return };
     for owner in owned {
         match index.get_mut(&owner) {
-            Some(objects) => objects.insert_mut(id(now).clone(), now.clone()),
-            None => index.insert_mut(owner, std::iter::once((id(now).clone(), now.clone())).collect()),
+            Some(objects) => _ = objects.insert(id(now).clone(), now.clone()),
+            None => _ = index.insert(owner, Table::unit(id(now).clone(), now.clone())),
         }
     }
 }
@@ -648,7 +645,7 @@ mod tests {
         let other = create(task("u", "b"));
         let error = view.apply(&transaction(vec![other, update(second)]), 3).unwrap_err();
         assert_eq!(error, ApplyError::Version { kind: "task", id: "t".into(), stored: 2, expected: 1 });
-        assert_eq!(view.tasks().size(), 1);
+        assert_eq!(view.tasks().len(), 1);
         assert_eq!(view.tasks()["t"].node_id, "a");
     }
 
@@ -664,7 +661,7 @@ mod tests {
         let mut view = View::from_snapshot(view.snapshot());
         view.apply(&request("t"), 2).unwrap();
         view.apply(&request("u"), 3).unwrap();
-        assert_eq!((view.tasks().size(), view.version(), view.answer("r")), (1, 3, Some("made")));
+        assert_eq!((view.tasks().len(), view.version(), view.answer("r")), (1, 3, Some("made")));
         let also = vec![crate::api::RequestDone { id: "r".into(), ..Default::default() }];
         let refused =
             view.apply(&StoreTransaction { also, ..transaction(vec![create(task("v", ""))]) }, 4).unwrap_err();
@@ -714,7 +711,7 @@ mod tests {
         view.apply(&transaction(tasks.collect()), 1).unwrap();
         let before = view.clone();
         view.apply(&transaction(vec![remove(ObjectKind::Task, "t7")]), 2).unwrap();
-        assert_eq!((before.tasks().size(), view.tasks().size()), (100, 99));
+        assert_eq!((before.tasks().len(), view.tasks().len()), (100, 99));
         assert_eq!((before.tasks_of_node("a").count(), view.tasks_of_node("a").count()), (100, 99));
         assert!(Arc::ptr_eq(&before.tasks()["t8"], &view.tasks()["t8"]));
         assert!(before.nodes.ptr_eq(&view.nodes));

@@ -293,7 +293,7 @@ fn told(running: &Running) -> String {
         "{} members, version {}, {} tasks, {leadership:?}",
         raft.members().len(),
         view.version(),
-        view.tasks().size()
+        view.tasks().len()
     )
 }
 
