@@ -152,6 +152,12 @@ start_agent() {
     systemctl enable --now skep-agent.service
 }
 
+# The last, as Vagrant's first is the same on every machine. So are those of containers' bridges.
+own_address() {
+    ip -4 -o address show scope global |
+        awk -F '[ /]+' '$2 !~ /^(skep|docker|br-[0-9a-f]+$)/ { last = $4 } END { print last }'
+}
+
 use_the_vault
 install_packages
 install_skep
@@ -163,5 +169,5 @@ open_firewall
 start_agent
 if here; then
     skep --version
-    echo "ready: skep swarm init --advertise-addr $(hostname -I | tr ' ' '\n' | grep -F . | tail -n 1)"
+    echo "ready: skep swarm init --advertise-addr $(own_address)"
 fi

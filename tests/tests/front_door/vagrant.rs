@@ -169,6 +169,17 @@ fn a_machine_without_dnf_does_without_the_packages() {
 }
 
 #[test]
+fn no_address_of_a_bridge_of_containers_is_proposed() {
+    let script = fs::read_to_string(vagrant().join("provision.sh")).unwrap();
+    let (functions, _) = script.split_once("\nuse_the_vault\n").unwrap();
+    let links = "eth0 1 br-lan 2 docker0 3 skep_gwbridge 4 br-d19d8d920e13 5";
+    let ip = format!("ip() {{ printf '2: %s    inet 10.0.%s.1/24\\n' {links}; }}");
+    let mut bash = Command::new("/bin/bash");
+    bash.arg("-c").arg(format!("{functions}\n{ip}\nown_address"));
+    assert_eq!(program::run(&mut bash).unwrap().ok(), "10.0.2.1");
+}
+
+#[test]
 fn the_vagrantfile_is_valid() {
     let text = fs::read_to_string(vagrant().join("Vagrantfile")).unwrap();
     for file in UNITS.into_iter().chain(["provision.sh"]) {
