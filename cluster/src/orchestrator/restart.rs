@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use skep_common::error::MACHINE_WENT_DOWN;
+
 use super::drain::{self, Budget};
 use super::order::Order;
 use super::single::Occupant;
@@ -38,17 +40,22 @@ fn counted_restarts(task: &Task) -> Vec<i64> {
     counted
 }
 
+/// Whether replacing it counts against the policy's limit. Losing its node does not, be that back before anybody has missed it.
+fn takes_an_attempt(task: &Task) -> bool {
+    let ended = task.state() > TaskState::Running && task.state() != TaskState::Orphaned;
+    ended && !task.status.err.ends_with(MACHINE_WENT_DOWN)
+}
+
 /// Whether the policy lets a task that ended (or lost its node) be replaced. The answer does not change with time.
 pub(crate) fn wants_restart(task: &Task) -> bool {
     let policy = task.spec.restart_policy();
-    let ended = task.state() > TaskState::Running && task.state() != TaskState::Orphaned;
     match policy.condition {
         RestartCondition::None => return false,
         RestartCondition::OnFailure if task.state() == TaskState::Complete => return false,
         _ if task.has_completed() => return false,
         _ => {}
     }
-    !ended || policy.max_attempts == 0 || (counted_restarts(task).len() as u64) < policy.max_attempts
+    !takes_an_attempt(task) || policy.max_attempts == 0 || (counted_restarts(task).len() as u64) < policy.max_attempts
 }
 
 /// Why a task that has not ended cannot stay where it is.
@@ -284,7 +291,7 @@ pub(super) fn replacement(
     if policy.max_attempts > 0 && is_the_same_again {
         // A leader whose clock is ahead wrote them down, perhaps.
         task.restarts_ns = counted_restarts(old).into_iter().map(|at| at.min(context.now_ns)).collect();
-        if !moved {
+        if takes_an_attempt(old) {
             task.restarts_ns.push(context.now_ns);
         }
     }

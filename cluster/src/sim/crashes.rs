@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_common::error::MACHINE_WENT_DOWN;
+
 use super::*;
-use crate::model::{RestartPolicy, Task, UpdateConfig, UpdateFailureAction, UpdateState};
+use crate::model::{RestartPolicy, Task, TaskState, UpdateConfig, UpdateFailureAction, UpdateState};
 
 /// When the service's tasks ran first, in seconds, as it is seen in so many rounds.
 fn starts(world: &mut World, ticks: usize) -> Vec<i64> {
@@ -143,4 +145,21 @@ fn back_off_does_not_keep_a_task_from_using_up_its_attempts() {
     world.add_service("s", spec).unwrap();
     world.ticks(400);
     assert!(world.view.tasks_of_service("s").all(|task| !task.is_wanted()));
+}
+
+#[test]
+fn a_reboot_takes_no_attempt_and_gives_none_back() {
+    let mut world = World::new(1, 0);
+    let mut spec = replicated(1, "x");
+    spec.task.restart = Some(RestartPolicy { max_attempts: 1, delay_ns: Some(0), ..RestartPolicy::default() });
+    world.add_service("s", spec).unwrap();
+    world.ticks(10);
+    for (error, up) in [(MACHINE_WENT_DOWN, 1), ("out of memory", 1), (MACHINE_WENT_DOWN, 1), ("out of memory", 0)] {
+        let mut task = Task::clone(world.up("s")[0]);
+        task.status.state = TaskState::Failed;
+        task.status.err = format!("task: non-zero exit (137): {error}");
+        world.commit(vec![crate::store::update(task)]);
+        world.ticks(10);
+        assert_eq!(world.up("s").len(), up, "{error}");
+    }
 }

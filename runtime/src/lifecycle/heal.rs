@@ -18,6 +18,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_common::error::MACHINE_WENT_DOWN;
+
 use crate::error::{DisplayChain, Error, Result};
 use crate::files::{self, Durability, FileLock};
 use crate::kernel::{self, process};
@@ -398,6 +400,7 @@ impl Runtime {
                 finished_at: Some(process::now()),
                 error: match (damaged, rebooted) {
                     (true, _) => "the container's state.json was damaged".to_owned(),
+                    (false, true) if record.is_task() => MACHINE_WENT_DOWN.to_owned(),
                     (false, true) => String::new(),
                     (false, false) => "the container's shim was killed".to_owned(),
                 },

@@ -2,6 +2,7 @@
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use skep_common::error::MACHINE_WENT_DOWN;
 
 use super::Shim;
 use super::life::Phase;
@@ -29,7 +30,7 @@ impl Shim {
             if [libc::SIGTERM, libc::SIGINT, libc::SIGHUP].contains(&(signal.ssi_signo as i32)) {
                 // However well its program ends then, it has not done its work.
                 if self.rules.is_task && !self.is_ending() && self.phase.life().is_some() {
-                    "stopped: its machine went down".clone_into(&mut self.state.error);
+                    MACHINE_WENT_DOWN.clone_into(&mut self.state.error);
                 }
                 // The machine goes down: the container as after `stop`, but to come back at boot.
                 self.going_down = true;

@@ -474,12 +474,15 @@ fn commands_may_be_killed_anywhere(node: &Node) {
 fn a_reboot_starts_what_is_to_run(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     let plain = node.run(&config);
+    let mut of_task = config.clone();
+    of_task.labels.insert(skep_runtime::config::TASK_LABEL.to_owned(), "t".to_owned());
+    let task = node.run(&of_task);
     config.restart = RestartPolicy::Always;
     let wanted = node.run(&config);
     // Ids are in no order: one of them is looked at before whom it joins.
     config.network = NetworkMode::Container(wanted.clone());
     let guests = [(); 4].map(|()| node.run(&config));
-    let all: Vec<&String> = [&plain, &wanted].into_iter().chain(&guests).collect();
+    let all: Vec<&String> = [&plain, &task, &wanted].into_iter().chain(&guests).collect();
     let shims: Vec<_> = all.iter().map(|id| node.state(id).shim.unwrap()).collect();
     let inits: Vec<_> = all.iter().map(|id| node.state(id).init.unwrap()).collect();
     for process in shims.iter().chain(&inits) {
@@ -503,6 +506,7 @@ fn a_reboot_starts_what_is_to_run(node: &Node) {
     for id in guests.iter().chain([&wanted]) {
         assert_eq!(runtime.record(id).unwrap().1.status, Status::Running);
     }
+    assert_eq!(runtime.record(&task).unwrap().1.error, skep_common::error::MACHINE_WENT_DOWN);
     let state = runtime.record(&plain).unwrap().1;
     assert_eq!((state.status, state.exit_code), (Status::Exited, 255));
 }
