@@ -4,6 +4,7 @@
 //! STATE_DIR/tasks/TASK_ID   one api::Task with the status this node reached (protobuf)
 //! STATE_DIR/tables          api::WorkerState (protobuf)
 //! STATE_DIR/lease           until when it may run tasks that are the only ones, nanoseconds since the epoch (text)
+//! STATE_DIR/probe           for a moment, to see whether a disk that has refused something works again
 //! ```
 //! The agent is the only writer. Files are replaced by rename, so a reader sees the old or the new one.
 
@@ -12,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prost::Message;
 use skep_common::files::{self, Durability, FileError};
@@ -21,6 +22,14 @@ use crate::api::{self, WorkerState};
 use crate::error::chain;
 use crate::executor::NodeNetwork;
 use crate::model::{NetworkTables, Task};
+use crate::timing::Timing;
+
+/// Writes that are refused for so many milliseconds (before they are scaled) are told to the leader.
+const REFUSED_MS: u64 = 10_000;
+/// So is one that has not returned for so many. A slow disk takes long, too, while an image is unpacked.
+const HANGS_MS: u64 = 60_000;
+/// About what a container needs to be made.
+const PROBE_BYTES: usize = 64 << 10;
 
 /// The worker's directory. Writes are done in order by a thread of its own: a slow disk holds up nobody who shares
 /// the runtime. Dropping it waits for them.
@@ -44,6 +53,11 @@ struct State {
     /// One of them must not wait for the end of a rest.
     is_urgent: bool,
     closed: bool,
+    is_writing: bool,
+    /// The first error since a probe was written.
+    refusal: Option<String>,
+    /// When somebody first saw that error, or the write that is going on.
+    noticed: Option<Instant>,
 }
 
 /// What is to be in a file.
@@ -56,6 +70,8 @@ enum Content {
     Tables(Arc<NodeNetwork>),
     /// There is to be no file.
     Nothing,
+    /// Something that is removed at once.
+    Probe,
 }
 
 impl Content {
@@ -85,6 +101,22 @@ impl Queue {
         self.changed.notify_all();
     }
 
+    /// Writes a file, and notes how the disk takes it.
+    fn write(&self, path: &Path, content: Content) {
+        let is_probe = matches!(content, Content::Probe);
+        self.lock().is_writing = true;
+        let error = write(path, content).err().map(|error| chain(&error));
+        if let Some(error) = error.as_ref().filter(|_| !is_probe) {
+            tracing::error!(%error, "the worker's state could not be written");
+        }
+        let mut state = self.lock();
+        state.is_writing = false;
+        state.refusal = if is_probe && error.is_none() { None } else { state.refusal.take().or(error) };
+        if state.refusal.is_none() {
+            state.noticed = None;
+        }
+    }
+
     /// The next writes, after a `rest` that closing and hurrying end; `None` once closed and empty.
     fn take(&self, rest: Duration) -> Option<BTreeMap<PathBuf, Content>> {
         let rested = self.changed.wait_timeout_while(self.lock(), rest, |state| !state.closed && !state.is_urgent);
@@ -110,12 +142,29 @@ impl Disk {
             let mut rest = Duration::ZERO;
             while let Some(files) = work.take(rest) {
                 rest = files.values().map(Content::rest).sum();
-                for error in files.into_iter().filter_map(|(path, content)| write(&path, content).err()) {
-                    tracing::error!(error = chain(&error), "the worker's state could not be written");
+                for (path, content) in files {
+                    work.write(&path, content);
                 }
             }
         })?;
         Ok(Self { root: root.to_owned(), queue, writer: Some(writer) })
+    }
+
+    /// Why nothing could be written for some time. To be asked regularly: time counts from the question that first finds it,
+    /// and each has a disk that refuses tried again.
+    pub(super) fn trouble(&self, now: Instant, timing: Timing) -> Option<String> {
+        let mut state = self.queue.lock();
+        let (reason, patience_ms) = match state.refusal.clone() {
+            Some(refusal) => {
+                state.files.insert(self.root.join("probe"), Content::Probe);
+                self.queue.changed.notify_all();
+                (refusal, REFUSED_MS)
+            }
+            None if state.is_writing => (format!("the disk of {} does not answer", self.root.display()), HANGS_MS),
+            None => return None,
+        };
+        let since = *state.noticed.get_or_insert(now);
+        (now.saturating_duration_since(since) >= timing.scale(patience_ms)).then_some(reason)
     }
 
     /// All remembered tasks. A file that cannot be read is dropped: the managers know the task too.
@@ -220,6 +269,7 @@ fn write(path: &Path, content: Content) -> Result<(), FileError> {
         Content::Bytes(bytes) => replace(&bytes),
         Content::Task(bytes) => files::replace(path, &bytes, 0o600, Durability::Whole),
         Content::Tables(network) => replace(&WorkerState::from(network.tables.clone()).encode_to_vec()),
+        Content::Probe => replace(&[0_u8].repeat(PROBE_BYTES)).and_then(|()| write(path, Content::Nothing)),
         Content::Nothing => match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(FileError::context("remove", path)(source)),
             _ => Ok(()),
@@ -254,6 +304,32 @@ mod tests {
         disk.remove_task("a");
         drop(disk);
         assert_eq!(std::fs::read_dir(root.path().join("tasks")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_disk_that_refuses_or_hangs_is_told_of_until_it_works() {
+        let directory = tempfile::tempdir().unwrap();
+        let disk = Disk { root: directory.path().join("blocked"), queue: Arc::default(), writer: None };
+        let begun = Instant::now();
+        let trouble = |seconds| disk.trouble(begun + Duration::from_secs(seconds), Timing::default());
+        let work = || {
+            for (path, content) in disk.queue.take(Duration::ZERO).unwrap() {
+                disk.queue.write(&path, content);
+            }
+        };
+        std::fs::write(&disk.root, b"").unwrap();
+        disk.put_lease(7);
+        work();
+        assert_eq!(trouble(0), None);
+        work();
+        assert!(trouble(10).unwrap().contains("blocked"));
+        std::fs::remove_file(&disk.root).unwrap();
+        std::fs::create_dir(&disk.root).unwrap();
+        work();
+        assert_eq!(trouble(15), None);
+        disk.queue.lock().is_writing = true;
+        assert_eq!((trouble(20), trouble(79)), (None, None));
+        assert!(trouble(80).unwrap().ends_with("does not answer"));
     }
 
     #[test]

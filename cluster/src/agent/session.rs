@@ -124,6 +124,7 @@ async fn try_run(
         session_id: String::new(),
         data_path_addr: config.data_path_addr.clone(),
         acknowledges: true,
+        disk_trouble: disk_trouble(config, worker.shared()),
     };
     let mut session = limited(config, "the registration", client.session(Request::new(request))).await?;
     let first = config.surroundings.clock.limit(config.timing.scale(ANSWER_MS), session.message()).await;
@@ -173,6 +174,10 @@ async fn next<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
     stream.message().await?.ok_or(SessionError::Ended)
 }
 
+fn disk_trouble(config: &AgentConfig, shared: &Shared) -> String {
+    shared.disk.trouble(config.surroundings.clock.instant(), config.timing).unwrap_or_default()
+}
+
 async fn heartbeat(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
@@ -187,7 +192,9 @@ async fn heartbeat(
         let reading = config.surroundings.clock.limit(REPORT_PATIENCE, config.executor.network_report());
         let network_report = reading.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
-        let request = HeartbeatRequest { session_id, returns: false, network_report, usage, busy_quarters };
+        let disk_trouble = disk_trouble(config, shared);
+        let request =
+            HeartbeatRequest { session_id, returns: false, network_report, usage, busy_quarters, disk_trouble };
         let sent = shared.lease.moment();
         match limited(config, "a heartbeat", client.heartbeat(request)).await {
             Ok(answer) => {

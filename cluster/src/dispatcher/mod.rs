@@ -283,22 +283,23 @@ impl Shared {
         }
     }
 
-    /// Notes that a node in session is there, and what it tells of its networks. That can wait: a full disk is to end no
-    /// session, as tasks may depend on it.
-    async fn note(&self, id: &NodeId, network_report: Option<NetworkReport>) -> Result<(), Status> {
+    /// Notes that a node in session is there, and what it tells of its networks and its disk. That can wait: a full disk is to
+    /// end no session, as tasks may depend on it.
+    async fn note(&self, id: &NodeId, network_report: Option<NetworkReport>, disk_trouble: &str) -> Result<(), Status> {
         let view = self.store.view();
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
         let is_doubted = node.status.state != NodeState::Ready;
         // Before every manager knows such reports, none is stored.
         let news = network_report.filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_reported(report));
-        if !is_doubted && news.is_none() {
+        let message = Node::message_of(disk_trouble);
+        if !is_doubted && news.is_none() && node.cannot_write() != message.is_empty() {
             return Ok(());
         }
         let now_ns = self.surroundings.clock.now_ns();
         let changed = self.nodes.make(vec![id.clone()], move |node| {
             // A registration that found the node Ready wrote nothing, and so did not stop a new leader's doubt that
             // was on its way.
-            set_state(node, NodeState::Ready, "", now_ns);
+            set_state(node, NodeState::Ready, &message, now_ns);
             if news.is_some() {
                 node.network_report.clone_from(&news);
             }
@@ -418,7 +419,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let now_ns = self.shared.surroundings.clock.now_ns();
         let addr = caller.addr;
         let registered = self.shared.nodes.make(vec![caller.node_id.clone()], move |node| {
-            set_state(node, NodeState::Ready, "", now_ns);
+            set_state(node, NodeState::Ready, &Node::message_of(&request.disk_trouble), now_ns);
             if let Some(addr) = addr {
                 node.status.addr = node.shown_address(addr.ip().to_canonical()).to_string();
             }
@@ -452,7 +453,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
         let caller = caller(&request)?;
         let period = self.shared.period();
-        let HeartbeatRequest { session_id, returns, network_report, usage, busy_quarters } = request.into_inner();
+        let HeartbeatRequest { session_id, returns, network_report, usage, busy_quarters, disk_trouble } =
+            request.into_inner();
         let session = self.shared.sessions.beat(&caller.node_id, &session_id, returns, period)?;
         let store = self.shared.store.as_ref();
         if store.level() > session.level && !returns {
@@ -465,7 +467,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.usages.tell(&view, &caller.node_id, usage);
         self.shared.loads.tell(&view, &caller.node_id, busy_quarters);
         let measured_tasks = usage::measured(&view, &caller.node_id);
-        self.shared.note(&caller.node_id, network_report).await?;
+        self.shared.note(&caller.node_id, network_report, &disk_trouble).await?;
         if returns {
             self.shared.note_restart(&caller.node_id).await;
         }

@@ -70,6 +70,19 @@ pub struct Node {
 impl Node {
     /// What is shown of one that has left.
     pub(crate) const LEFT: &str = "the node left the swarm";
+    /// How the message of one begins that cannot write. It is stored: other releases know such a node by these words.
+    const CANNOT_WRITE: &str = "takes no new tasks: ";
+
+    /// What is shown of one that is there, and tells this of its disk. Every manager keeps it, and terminals get it.
+    pub(crate) fn message_of(disk_trouble: &str) -> String {
+        let told: String = disk_trouble.chars().filter(|letter| !letter.is_control()).take(400).collect();
+        if told.is_empty() { told } else { format!("{}{told}", Self::CANNOT_WRITE) }
+    }
+
+    /// Whether its disk is full, read-only or hangs: what runs there may well go on, but nothing starts.
+    pub(crate) fn cannot_write(&self) -> bool {
+        self.status.message.starts_with(Self::CANNOT_WRITE)
+    }
 
     /// As its machine calls it; empty before it first registered.
     pub fn hostname(&self) -> &str {
@@ -83,7 +96,9 @@ impl Node {
 
     /// Whether new tasks may go there.
     pub fn may_take_tasks(&self) -> bool {
-        self.status.state == NodeState::Ready && self.spec.availability == NodeAvailability::Active
+        self.status.state == NodeState::Ready
+            && self.spec.availability == NodeAvailability::Active
+            && !self.cannot_write()
     }
 
     /// Whether the tasks that are there may stay.

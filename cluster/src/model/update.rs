@@ -98,7 +98,8 @@ impl Service {
 
     /// Whether an update leaves what runs in a place as it is: the next task could be on `node` only, which is to take none.
     pub fn passes_over(&self, place: &Place, node: &Node) -> bool {
-        node.spec.availability != NodeAvailability::Active && self.only_node(place) == Some(node.id.as_str())
+        let takes_none = node.spec.availability != NodeAvailability::Active || node.cannot_write();
+        takes_none && self.only_node(place) == Some(node.id.as_str())
     }
 
     /// Whether tasks that an update has not reached yet come back as they were.

@@ -67,6 +67,12 @@ pub(crate) fn must_move(context: &Context<'_>, task: &Task) -> Option<&'static s
     if node.is_down() {
         return Some("its node is down");
     }
+    if node.cannot_write() && task.state() < TaskState::Running && wants_restart(task) {
+        let service = context.view.services().get(&task.service_id);
+        if service.is_some_and(|service| service.only_node(&task.place()).is_none()) {
+            return Some("its node cannot write");
+        }
+    }
     match node.spec.availability {
         NodeAvailability::Drain => return Some("its node is drained"),
         NodeAvailability::Pause => return None,

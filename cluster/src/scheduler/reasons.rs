@@ -94,6 +94,7 @@ fn state(node: &Node) -> &'static str {
         _ if node.is_down() => "down",
         NodeAvailability::Drain => "drained",
         NodeAvailability::Pause => "paused",
+        NodeAvailability::Active if node.cannot_write() => "unable to write",
         NodeAvailability::Active => "not heard of",
     }
 }

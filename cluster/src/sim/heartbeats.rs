@@ -156,6 +156,22 @@ fn lacking(session_id: &str) -> Request<HeartbeatRequest> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_takes_no_tasks_while_it_says_that_it_cannot_write() {
+    with_one_node(async |store, dispatcher| {
+        let (session, _stream) = register(dispatcher, 0).await;
+        for (told, shown) in [("read-only\n", "takes no new tasks: read-only"), ("", "")] {
+            let beat =
+                HeartbeatRequest { session_id: session.clone(), disk_trouble: told.into(), ..Default::default() };
+            dispatcher.heartbeat(from_node(0, beat)).await.unwrap();
+            let view = store.view();
+            assert_eq!(view.nodes()["node0"].status.message, shown);
+            assert_eq!(view.nodes()["node0"].may_take_tasks(), told.is_empty());
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_ends_no_session() {
     with_one_node(async |store, dispatcher| {
         let (session, _stream) = register(dispatcher, 0).await;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::model::{
-    Mode, Network, NetworkAttachmentSpec, NodeAvailability, PublishMode, RestartCondition, RestartPolicy, ServiceSpec,
-    TaskState, UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
+    Mode, Network, NetworkAttachmentSpec, Node, NodeAvailability, PublishMode, RestartCondition, RestartPolicy,
+    ServiceSpec, TaskState, UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
 };
 
 fn with_update(mut spec: ServiceSpec, config: UpdateConfig) -> ServiceSpec {
@@ -577,6 +577,29 @@ fn start_first_goes_on_when_the_new_tasks_node_is_lost() {
     world.set_fate("v2", Fate::Runs);
     assert_eq!(watch(&mut world, 60), 2);
     assert_eq!(update_state(&world), UpdateState::Completed);
+}
+
+#[test]
+fn updates_go_on_without_a_node_that_cannot_write() {
+    let mut world = World::new(2, 0);
+    world.set_fate("v2", Fate::NeverReady);
+    world.add_service("s", with_update(replicated(2, "v1"), one_by_one())).unwrap();
+    world.add_service("all", ServiceSpec { mode: Mode::Global, ..replicated(1, "v1") }).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(10);
+    let sick = world.view.tasks_of_service("s").find(|task| task.spec.container.image == "v2").unwrap().node_id.clone();
+    world.change_node(&sick, |node| node.status.message = Node::message_of("read-only"));
+    world.brains();
+    world.set_fate("v2", Fate::Runs);
+    world.update_service("all", image("v2")).unwrap();
+    world.ticks(60);
+    assert_eq!(update_state(&world), UpdateState::Completed);
+    assert_eq!(world.up("s").iter().filter(|task| task.node_id != sick).count(), 2);
+    assert_eq!(world.images("all"), BTreeMap::from([("v1".into(), 1), ("v2".into(), 1)]));
+    world.change_node(&sick, |node| node.status.message.clear());
+    world.ticks(30);
+    assert_eq!(world.images("all"), BTreeMap::from([("v2".into(), 2)]));
 }
 
 #[test]

@@ -82,7 +82,7 @@ fn takes_the_same(before: &Task, now: &Task) -> bool {
 fn is_same(before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) => {
-            let of = |node: &'_ Node| (node.role, node.status.state, node.status.since_ns);
+            let of = |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.cannot_write());
             of(before) == of(now)
                 && before.spec == now.spec
                 && before.description == now.description
