@@ -147,13 +147,14 @@ pub(crate) fn stage(incoming: &mut Incoming<impl Read>, directory: &Path) -> Res
     let (decoded, unpacked) = std::thread::scope(|scope| {
         let (sender, reader) = pieces();
         let root = &root;
-        let unpacking = scope.spawn(move || unpack_pieces(reader, root));
+        let unpacking = std::thread::Builder::new().spawn_scoped(scope, move || unpack_pieces(reader, root));
+        let unpacking = unpacking.during("start a thread for", root)?;
         // A plain archive is called by the digest of the stream, if that is of the right kind.
         let by_another = incoming.expected.is_some_and(|expected| !expected.is_sha256());
         let decoded = decode(&mut *incoming, &sender, by_another);
         drop(sender);
-        (decoded, unpacking.join())
-    });
+        Ok::<_, StoreError>((decoded, unpacking.join()))
+    })?;
     // What follows the compressed data belongs to the digest all the same.
     let drained = io::copy(incoming, &mut io::sink());
     if let Some(failure) = incoming.failure.take() {

@@ -334,6 +334,9 @@ pub enum Error {
         /// The namespace's file.
         path: PathBuf,
     },
+    /// The process or the machine has as many as it may.
+    #[error("cannot start a thread")]
+    NoThread(#[source] io::Error),
     /// A kernel setting could not be written.
     #[error("cannot set sysctl {name}={value} in {place}")]
     Sysctl {
@@ -424,6 +427,7 @@ impl Error {
             | Self::Socket { .. }
             | Self::Namespace { .. }
             | Self::NamespaceThread { .. }
+            | Self::NoThread(_)
             | Self::Sysctl { .. }
             | Self::File(_)
             | Self::ParseState { .. } => ErrorKind::Internal,
@@ -439,6 +443,7 @@ impl Error {
                 | Self::Kernel { .. }
                 | Self::Observe { .. }
                 | Self::Socket { .. }
+                | Self::NoThread(_)
                 | Self::Teardown { .. }
                 | Self::SubnetExhausted { .. }
                 | Self::VxlanIdentifierTaken { .. }

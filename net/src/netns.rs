@@ -51,11 +51,14 @@ pub(crate) fn beside<T: Send>(socket: impl AsFd, work: impl FnOnce() -> io::Resu
 
 /// Runs work that waits for event loops of its own (the routing sockets'), also when the caller is
 /// inside of one, where waiting for another is not allowed.
-pub(crate) fn outside_of_event_loops<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub(crate) fn outside_of_event_loops<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     if tokio::runtime::Handle::try_current().is_err() {
         return work();
     }
-    std::thread::scope(|scope| scope.spawn(work).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, work).map_err(Error::NoThread)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 /// Makes a namespace at `path`, unless there is one already. Returns whether it did.
@@ -184,6 +187,18 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
+
+    #[test]
+    fn the_lack_of_a_thread_is_an_error_that_passes() {
+        let asking = std::thread::spawn(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let _inside = runtime.enter();
+            // The kernel gives this thread no others then.
+            nix::sched::unshare(CloneFlags::CLONE_NEWPID).unwrap();
+            outside_of_event_loops(|| Ok(()))
+        });
+        assert!(asking.join().unwrap().unwrap_err().is_retryable());
+    }
 
     #[test]
     fn who_has_been_elsewhere_is_back_whatever_has_happened_there() {

@@ -121,9 +121,12 @@ fn copy_up(
         let root = Root::open(shown.path())?;
         copy_path(&root, target, open).map_err(|error| in_path(error, target))
     };
-    let outcome = std::thread::scope(|scope| scope.spawn(work).join());
+    let outcome = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
+        thread.join().unwrap_or_else(|_| Err(io::Error::other("the copying thread ended early")))
+    });
     fs::remove_dir(&mount_point).ok();
-    outcome.unwrap_or_else(|_| Err(io::Error::other("the copying thread ended early"))).map_err(failed)
+    outcome.map_err(failed)
 }
 
 fn in_path(error: io::Error, path: &str) -> io::Error {
