@@ -1,7 +1,7 @@
 //! firewalld: its table rejects what comes from links that are in none of its zones, and no other table can overrule that. So it
 //! is asked to have the bridges in the zone that lets everything through, as by docker.
 //!
-//! Used after each change that may bring a bridge. Invariant: a bridge that somebody has put into a zone stays there.
+//! Used after each change that may bring a bridge, and when a network goes. Invariant: a bridge that somebody has put into a zone stays there.
 
 use std::time::Duration;
 
@@ -41,15 +41,30 @@ pub(crate) fn let_through(bridges: &[String]) {
 fn trust(bridges: &[&str]) -> Result<(), Failure> {
     let mut bus = Bus::connect(PATIENCE)?;
     for bridge in bridges {
-        let mut body = Text::default();
-        body.string(TRUSTED);
-        body.string(bridge);
-        match bus.call(&ZONES, "addInterface", "ss", body) {
+        match ask(&mut bus, "addInterface", bridge) {
             Err(Failure::Refused { message, .. }) if is_in_a_zone(&message) => {}
             outcome => outcome?,
         }
     }
     Ok(())
+}
+
+/// Has it drop the rules of a bridge that never comes again: they would pile up until it is restarted. Not with the lock held either.
+pub(crate) fn forget(bridge: &str) {
+    let tables = NetlinkSocket::open(Protocol::Netfilter).ok().and_then(|socket| foreign::tables(&socket).ok());
+    if tables.is_some_and(|tables| tables.iter().any(|table| table == TABLE))
+        && let Err(failure) = Bus::connect(PATIENCE).and_then(|mut bus| ask(&mut bus, "removeInterface", bridge))
+    {
+        // It refuses one that it has never heard of, too.
+        tracing::debug!(%failure, bridge, "firewalld has removed nothing");
+    }
+}
+
+fn ask(bus: &mut Bus, method: &str, bridge: &str) -> Result<(), Failure> {
+    let mut body = Text::default();
+    body.string(TRUSTED);
+    body.string(bridge);
+    bus.call(&ZONES, method, "ss", body)
 }
 
 /// Its errors begin with their kind.

@@ -10,7 +10,7 @@ use crate::model::{Place, Plan, Scope};
 use crate::net::Net;
 use crate::state::State;
 use crate::store::{NetworkDefinition, NetworkSpec};
-use crate::{apply, diff, names, observe, plan};
+use crate::{apply, diff, firewalld, names, observe, plan};
 
 impl Net {
     /// Makes a local network. One that is called `bridge` and has a subnet, IPv6 or options takes the place of the default bridge.
@@ -40,7 +40,7 @@ impl Net {
     }
 
     fn remove_network_now(&self, name: &str) -> Result<NetworkDefinition> {
-        let _lock = self.paths.hold()?;
+        let lock = self.paths.hold()?;
         let mut state = self.state()?;
         let definition = self.networks.get(name)?;
         if definition.is_predefined() {
@@ -57,6 +57,11 @@ impl Net {
         }
         self.networks.forget(&definition.id)?;
         remove_replaced(&self.paths.dns_records(&definition.id))?;
+        drop(lock);
+        // A name of the user's choice may come again, and its zone be his choice, too.
+        if let Some(bridge) = definition.bridge.as_ref().filter(|name| **name == names::bridge(&definition.id)) {
+            firewalld::forget(bridge);
+        }
         Ok(definition)
     }
 

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use common::udp::{echoes, sender, socket_in, soon_echoes};
 use common::{Machine, Outside, container, on_a_host, published, run};
 use nix::mount::{MsFlags, mount};
-use skep_net::{PortMapping, PortProtocol, in_namespace};
+use skep_net::{NetworkSpec, PortMapping, PortProtocol, in_namespace};
 
 /// Stands for firewalld on the machine's bus: says yes to everything, and tells what it was asked for.
 fn start_bus() -> Receiver<String> {
@@ -64,6 +64,10 @@ fn firewalld_is_asked_to_let_containers_through() {
         connect(3);
         assert_eq!(calls.try_iter().count(), 0, "it knows the bridge");
         assert!(!is_told());
+        machine.net.create_network(&NetworkSpec { name: "app".into(), ..NetworkSpec::default() }).unwrap();
+        let bridge = machine.net.remove_network("app").unwrap().bridge.unwrap();
+        let asked = calls.try_iter().last().unwrap();
+        assert!(asked.contains("removeInterface") && asked.contains(&bridge), "{asked}");
     });
 }
 
