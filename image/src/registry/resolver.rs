@@ -103,8 +103,8 @@ pub fn addresses_of_now(name: &str) -> Result<Vec<IpAddr>, String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| error.to_string())?.block_on(addresses_of(name))
     };
-    let done = std::thread::scope(|scope| scope.spawn(look_up).join());
-    done.unwrap_or_else(|_| Err(format!("cannot look {name} up")))
+    let done = std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, look_up).ok()?.join().ok());
+    done.unwrap_or_else(|| Err(format!("cannot look {name} up")))
 }
 
 type LookupError = Box<dyn StdError + Send + Sync>;

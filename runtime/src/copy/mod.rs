@@ -258,8 +258,11 @@ fn apart(id: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
         set_apart().map_err(os("unshare"))?;
         work()
     };
-    let done = std::thread::scope(|scope| scope.spawn(working).join());
-    done.unwrap_or_else(|_| Err(Error::Busy(id.to_owned())))
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, working);
+        let thread = thread.map_err(|source| Error::System { call: "clone", source })?;
+        thread.join().unwrap_or_else(|_| Err(Error::Busy(id.to_owned())))
+    })
 }
 
 fn os(call: &'static str) -> impl FnOnce(nix::Error) -> Error {

@@ -52,12 +52,13 @@ impl Engine {
         let runtime = self.runtime()?;
         let (mut reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
         thread::scope(|scope| {
-            let copying = scope.spawn(move || -> skep_runtime::Result<()> {
+            let copying = thread::Builder::new().spawn_scoped(scope, move || -> skep_runtime::Result<()> {
                 runtime.copy_in(name, path, placement, owner, &mut reader)?;
                 // What follows the archive: whoever writes it is not to miss its reader.
                 io::copy(&mut reader, &mut io::sink()).ok();
                 Ok(())
             });
+            let copying = copying.map_err(Error::Pipe)?;
             let passed = uncompressed(archive).and_then(|mut archive| io::copy(&mut archive, &mut writer));
             drop(writer);
             let copied = copying.join().unwrap_or_else(|_| {

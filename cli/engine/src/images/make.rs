@@ -216,7 +216,8 @@ fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
 fn add_changes(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -> Result<bool> {
     let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
     std::thread::scope(|scope| {
-        let packing = scope.spawn(move || runtime.pack_changes(id, pause, &mut writer));
+        let pack = move || runtime.pack_changes(id, pause, &mut writer);
+        let packing = std::thread::Builder::new().spawn_scoped(scope, pack).map_err(Error::Pipe)?;
         // It has the only end to read from: whoever packs notices where it gives up.
         let added = add_unless_empty(draft, reader);
         match packing.join() {

@@ -34,11 +34,13 @@ pub(super) fn of(kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
     let deadline = Instant::now() + PATIENCE;
     let (sender, receiver) = mpsc::channel();
     // What takes longer ends with the process.
-    thread::spawn(move || {
+    let listing = move || {
         for kind in kinds {
             sender.send(list(&node, *kind).unwrap_or_default()).ok();
         }
-    });
+    };
+    // Without a thread nothing is proposed.
+    thread::Builder::new().spawn(listing).ok();
     let next = || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
     std::iter::from_fn(next).flatten().collect()
 }

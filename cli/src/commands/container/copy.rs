@@ -17,28 +17,29 @@ pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
     let way = way(&args.source, &args.destination)?;
     let (theirs, ours) = match way.clone() {
         Way::Out { from, path, to } => thread::scope(|scope| {
-            let theirs = scope.spawn(move || {
+            let theirs = thread::Builder::new().spawn_scoped(scope, move || {
                 let mut writer = writer;
                 runtime.copy_out(&from, &path, args.flags.follow_link, &mut writer)
-            });
+            })?;
             let ours = receive(&to, &args.flags, reader);
-            (theirs.join(), ours)
+            io::Result::Ok((theirs.join(), ours))
         }),
         Way::In { from, to, path } => thread::scope(|scope| {
             let placement = if from == "-" { Placement::Within } else { Placement::Onto };
-            let theirs = scope.spawn(move || {
+            let theirs = thread::Builder::new().spawn_scoped(scope, move || {
                 let copied = runtime.copy_in(&to, &path, placement, Owner::OfArchive, &mut reader);
                 if copied.is_ok() {
                     // What follows the archive: whoever writes it is not to miss its reader.
                     io::copy(&mut reader, &mut io::sink()).ok();
                 }
                 copied
-            });
+            })?;
             let ours = send(&from, &args.flags, &mut writer);
             drop(writer);
-            (theirs.join(), ours)
+            io::Result::Ok((theirs.join(), ours))
         }),
-    };
+    }
+    .map_err(|error| anyhow!("cannot start a thread for the copy: {error}"))?;
     let size = match theirs.map_err(|_| anyhow!("the copy was interrupted"))? {
         // This side gave up first, and says why.
         Err(Error::Copy { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe && ours.is_err() => ours?,

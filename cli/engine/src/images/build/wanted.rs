@@ -20,7 +20,8 @@ pub(super) fn run(command: &mut Command, wanted: Option<&OwnedFd>) -> io::Result
     let mut program = command.process_group(0).spawn()?;
     let group = Pid::from_raw(program.id().cast_signed());
     thread::scope(|scope| {
-        scope.spawn(|| kill_unwanted(group, wanted.as_fd(), over.as_fd()));
+        // Without a thread the program runs to its end, wanted or not.
+        thread::Builder::new().spawn_scoped(scope, || kill_unwanted(group, wanted.as_fd(), over.as_fd())).ok();
         // Not reaped yet, so that nobody else has its number while it may be killed.
         while waitid(Id::Pid(group), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR) {}
         drop(running);
