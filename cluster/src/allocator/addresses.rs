@@ -40,6 +40,8 @@ struct Part {
     first: u32,
     last: u32,
     used: BTreeSet<u32>,
+    /// Single containers wait for these: others get them last.
+    asked: BTreeSet<u32>,
     /// Free ones between `first` and `last`.
     left: usize,
     /// Given most recently.
@@ -247,8 +249,14 @@ impl Space {
                 space.unplaced += usize::from(is_unplaced(task));
             }
         }
-        for attachment in view.attachments().values().filter(|a| a.is_allocated() && a.network_id == network.id) {
-            space.mark(&attachment.address, attachment.meta.created_at_ns, true);
+        for attachment in view.attachments().values().filter(|a| a.network_id == network.id) {
+            if attachment.is_allocated() {
+                space.mark(&attachment.address, attachment.meta.created_at_ns, true);
+            } else if let Some(address) = parse(&attachment.address)
+                && let Some(part) = space.part_of(address)
+            {
+                part.asked.insert(u32::from(address));
+            }
         }
         Some(space)
     }
@@ -293,6 +301,7 @@ impl Part {
             first,
             last,
             used: BTreeSet::new(),
+            asked: BTreeSet::new(),
             left: (first..=last).size_hint().0,
             cursor: first.saturating_sub(1),
             cursor_time: i64::MIN,
@@ -307,7 +316,8 @@ impl Part {
     fn give(&mut self) -> Option<String> {
         (self.left > 0).then_some(())?;
         let after = (self.cursor.saturating_add(1)..=self.last).chain(self.first..=self.cursor.min(self.last));
-        let free = after.into_iter().find(|address| !self.used.contains(address))?;
+        let mut unused = after.filter(|address| !self.used.contains(address));
+        let free = unused.clone().find(|address| !self.asked.contains(address)).or_else(|| unused.next())?;
         self.hold(free);
         self.cursor = free;
         Some(format!("{}/{}", Ipv4Addr::from(free), self.subnet.prefix_len()))

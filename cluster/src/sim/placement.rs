@@ -183,12 +183,18 @@ fn a_single_container_gets_the_address_it_asked_for_or_the_reason() {
             ..Attachment::default()
         })
     };
-    world.commit(vec![attachment("a", "10.0.0.77"), attachment("b", ""), attachment("c", "10.0.0.77")]);
+    world.commit(vec![
+        attachment("a", "10.0.0.77"),
+        attachment("b", ""),
+        attachment("c", "10.0.0.77"),
+        attachment("d", "10.0.0.2"),
+    ]);
     world.ticks(2);
     let attachments = world.view.attachments();
     assert_eq!(attachments["a"].address, "10.0.0.77/24");
     assert!(attachments["b"].address.ends_with("/24"));
     assert_eq!(attachments["c"].allocation_error, "address 10.0.0.77 is already in use on network app");
+    assert_eq!(attachments["d"].address, "10.0.0.2/24", "the node's balancer takes another");
     assert_eq!(world.view.nodes()["node0"].attachments.len(), 2, "the node carries the network");
 }
 
