@@ -1,15 +1,18 @@
 //! What the kernel knows of neighbours: room for those of many containers, and news of an address that has another holder.
 
+use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::diff::Op;
 use crate::error::Result;
+use crate::files::NetPaths;
 use crate::linux::Linux;
 use crate::model::Place;
 use crate::netlink::route::{self, LinkChange};
 use crate::results::Endpoint;
-use crate::state::{SandboxRecord, State};
-use crate::{names, plan, sysctl};
+use crate::state::{NodeRecord, SandboxRecord, State};
+use crate::{apply, ipv6, names, plan, sysctl};
 
 /// So long a bridge is given to take up a new port. That is the work of a thread of the kernel's, which has it done at once.
 const CARRIER: Duration = Duration::from_millis(100);
@@ -53,6 +56,45 @@ fn announce_leg(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Re
     let inside = Place::Named(names::sandbox_namespace(id));
     let same = LinkChange { mac: Some(leg.mac.0), ..LinkChange::default() };
     linux.on_link(&inside, &leg.interface, operation, |socket, link| route::set_link(socket, link, same))
+}
+
+/// For each container, what has it ask anew for the addresses that services have got since `before`. On an overlay an address says
+/// which MAC address it has, but a service's has the balancer's: who knew it as a container's would send to nobody for most of a minute.
+/// The other way round, the balancer passes on what it gets.
+pub(crate) fn outdated(state: &State, before: &NodeRecord, after: &NodeRecord) -> Vec<Vec<Op>> {
+    let mut taken = Vec::new();
+    for (old, new) in after.intent.services.since(&before.intent.services) {
+        if let Some(new) = new
+            && let Some(vip) = new.vip
+            && old.is_none_or(|old| old.vip != new.vip)
+            && let Some(network) = after.overlay(&new.network).filter(|network| !network.ingress)
+        {
+            let beside = state.ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::beside(subnet, vip)));
+            for address in std::iter::once(IpAddr::from(vip)).chain(beside) {
+                taken.push((&network.id, address, names::mac_of(vip)));
+            }
+        }
+    }
+    let of_container = |record: &SandboxRecord| {
+        let mut ops = Vec::new();
+        for &(network, address, mac) in &taken {
+            if let Some(leg) = record.sandbox.endpoints.iter().find(|leg| leg.network == *network) {
+                let place = Place::Named(names::sandbox_namespace(&record.intent.id));
+                ops.push(Op::RemoveNeighbour { place, link: leg.interface.clone(), address, mac });
+            }
+        }
+        ops
+    };
+    state.records().map(of_container).filter(|ops| !ops.is_empty()).collect()
+}
+
+/// Removes what is [`outdated`], with the socket of one container at a time.
+pub(crate) fn forget(paths: &NetPaths, outdated: &[Vec<Op>]) {
+    for ops in outdated {
+        if let Err(failure) = apply::down(&mut Linux::new(paths), ops) {
+            tracing::debug!(%failure, "a container learns of a service's address by itself");
+        }
+    }
 }
 
 /// Which settings there are that allow less, and what they should be.

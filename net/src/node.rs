@@ -170,8 +170,11 @@ impl Net {
         };
         let Turn { state, record, mut linux, report, stale } = turn;
         let bridges = plan::bridges_in_use(&state);
+        let outdated =
+            before.as_deref().map(|before| neighbours::outdated(&state, before, &record)).unwrap_or_default();
         *self.applied() = Some(Applied { state, record, asked, ..applied });
         drop(lock);
+        neighbours::forget(&self.paths, &outdated);
         if let Some(stale) = stale {
             self.cutter.forget(stale, &self.paths, &mut linux);
         }

@@ -29,6 +29,14 @@ fn tasks_and_virtual_addresses_are_reached_over_ipv6() {
             assert!(again.failures.is_empty() && again.operations > 0, "{again:?}");
             assert_eq!(node.run(|net| net.apply_node(&intent(&nodes, node, &TASKS))).unwrap().operations, 0);
         }
+        // The service gets the address of a task that is gone, and that the client has known.
+        let mut wanted = intent(&nodes, &nodes[1], &TASKS[1..]);
+        wanted.services.change(|service| service.vip == Some(app(2)), |service| service.vip = Some(app(4)));
+        let _over_ipv4 = super::serve(&tasks);
+        assert!(ask_patiently(Some(&client.namespace), app(4), 80).starts_with("web1"));
+        assert!(nodes[1].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        assert!(ask_in(&client.namespace, app(4), 80).unwrap().starts_with("web2"));
+        assert!(ask_in(&client.namespace, app_ipv6(4), 81).unwrap().starts_with("web2"));
     });
 }
 
