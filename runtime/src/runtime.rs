@@ -273,6 +273,10 @@ impl Runtime {
         if !names::is_object_name(name) {
             return Err(Error::InvalidName(name.to_owned()));
         }
+        // Who was making or removing its holder may have been killed. Before the lock, which healing takes to give the name back.
+        if let Some(holder) = self.name_holder(name).filter(|holder| !self.paths(holder).record().exists()) {
+            self.heal_one(&holder)?;
+        }
         let _lock = FileLock::exclusive(&self.roots.names().join(".lock"))?;
         let path = self.roots.names().join(name);
         if let Some(owner) = self.name_holder(name).filter(|owner| owner != id) {

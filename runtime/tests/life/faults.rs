@@ -300,7 +300,11 @@ fn half_made_containers_are_swept(node: &Node) {
     fs::rename(directory.join("config.json"), directory.join("removing.json")).unwrap();
     assert!(node.runtime.list(true).unwrap().is_empty());
     assert!(!directory.exists());
+    // Who asks for the name does not have to list first.
+    let directory = containers.join(node.create(&config));
+    fs::remove_file(directory.join("config.json")).unwrap();
     node.create(&config);
+    assert!(!directory.exists());
 }
 
 fn a_container_being_made_is_not_swept(node: &Node) {
