@@ -1,9 +1,9 @@
-//! What other programs' rules do to containers.
+//! What other programs' rules do to containers and to managers.
 
 use std::time::Duration;
 
 use skep_tests::images::tutorial::welcome;
-use skep_tests::{Lab, http, wait_until};
+use skep_tests::{Lab, http, swarm, wait_until};
 
 #[test]
 fn flushed_rules_are_back_with_the_next_command_of_any_kind() {
@@ -51,4 +51,22 @@ fn what_iptables_legacy_keeps_back_is_said_with_the_first_container() {
     assert!(second.code != 0 && !second.stderr.contains("iptables"), "{second}");
     node.namespace.tool(&remedy).unwrap();
     assert_eq!(run("60").ok(), "{}");
+}
+
+#[test]
+fn a_leader_whose_port_is_closed_gives_way_and_no_task_moves() {
+    let lab = Lab::new(3).unwrap();
+    swarm::form(&lab, 3);
+    let (leader, other) = (lab.node(1), lab.node(2));
+    other.skep(&["service", "create", "-q", "--name", "idle", "--replicas", "3", "busybox", "sleep", "1000"]).ok();
+    let tasks = || other.skep(&["service", "ps", "-q", "idle"]).ok();
+    let before = tasks();
+    let chain = "chain input { type filter hook input priority 0; iif != lo tcp dport 2377 reject with tcp reset; }";
+    leader.namespace.tool(&["nft", &format!("table inet filter {{ {chain}; }}")]).unwrap();
+    wait_until(Duration::from_secs(60), "another leader, which names the port", || {
+        let nodes = other.skep(&["node", "ls"]).to_string();
+        let is_named = nodes.contains(&format!("is {}:2377 closed by a firewall?", leader.address));
+        if is_named && nodes.matches("Ready").count() == 3 { Ok(()) } else { Err(nodes) }
+    });
+    assert_eq!(tasks(), before);
 }
