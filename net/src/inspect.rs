@@ -54,6 +54,17 @@ impl Net {
         Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
     }
 
+    /// Whether this kernel can carry the encrypted overlay `name`.
+    ///
+    /// # Errors
+    /// Why it cannot.
+    pub fn try_sealing(&self, name: &str) -> Result<()> {
+        // Or an agent would take what is made for the trial for a leftover.
+        let _lock = self.paths.hold()?;
+        let tried = Linux::new(&self.paths).try_sealing();
+        tried.map_err(|source| Error::EncryptionUnsupported { name: name.to_owned(), source })
+    }
+
     /// What on this machine stands in the way of containers' traffic.
     ///
     /// # Errors

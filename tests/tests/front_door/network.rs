@@ -592,6 +592,7 @@ fn encrypted_networks_carry_nothing_in_plain_text() {
             let said = one.skep(&["service", "ps", "--no-trunc", "node1", "node2"]).stdout;
             (said.matches("kernel does no IPsec").count() >= 2).then_some(()).ok_or(said)
         });
+        two.skep(&["run", "--network", "secret", "busybox", "true"]).fails_saying(125, &["kernel does no IPsec"]);
         return;
     }
     ["node1", "node2"].iter().for_each(|node| drop(wait_running(one, node, 1)));

@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skep_cluster::api::{CreateAttachmentRequest, CreateAttachmentResponse, NetworkSpec, RemoveAttachmentRequest};
+use skep_cluster::model::is_encrypted;
 use skep_common::names::{random_id, short_id};
 use skep_net::{Net, NetworkId};
 use skep_runtime::Runtime;
@@ -29,6 +30,8 @@ use crate::networks::Meant;
 
 /// How long a network may take to come to this node.
 const ARRIVAL_PATIENCE: Duration = Duration::from_secs(30);
+/// After so long it is asked whether an encrypted one can come at all.
+const DOUBT: Duration = Duration::from_secs(1);
 
 /// One address lent to one container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,7 +143,7 @@ impl Engine {
         };
         let address = lent_address(&answer);
         let network = answer.network.unwrap_or_default();
-        let NetworkSpec { annotations, config_from, .. } = network.spec.unwrap_or_default();
+        let NetworkSpec { annotations, config_from, driver_options, .. } = network.spec.unwrap_or_default();
         let network_name = annotations.unwrap_or_default().name;
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
         // Not renamed: another command may be lent the same, and have done so.
@@ -151,8 +154,9 @@ impl Engine {
         endpoint.network = network.id;
         endpoint.overlay = config_from.is_empty();
         endpoint.network_name = Some(network_name.clone());
+        let sealed = (is_encrypted(&driver_options) == Ok(true)).then_some(network_name.as_str());
         let arrived = match endpoint.overlay {
-            true => arrival(runtime.net(), id, &endpoint.network, *endpoint.address.insert(address?)).await,
+            true => arrival(runtime.net(), id, &endpoint.network, *endpoint.address.insert(address?), sealed).await,
             false => own_arrival(runtime.net(), &endpoint.network, &config_from).await,
         };
         if let Err(error) = arrived {
@@ -207,9 +211,16 @@ fn not_found(network: &str) -> Error {
 
 /// The network comes to this node because of the lease: waits for the agent to have made it. That it is here says nothing before
 /// the node knows of the lease: it may be about to go with the last container that was on it.
-async fn arrival(net: &Net, container: &str, network: &str, address: Ipv4Addr) -> Result<()> {
+/// `sealed` is its name, if it is encrypted.
+async fn arrival(net: &Net, container: &str, network: &str, address: Ipv4Addr, sealed: Option<&str>) -> Result<()> {
     let id = NetworkId::new(network)?;
-    wait_for(net, network, || Ok(net.is_lent(&id, address, short_id(container))?)).await
+    let has_come = || net.is_lent(&id, address, short_id(container)).map_err(Error::from);
+    if let Some(name) = sealed
+        && tokio::time::timeout(DOUBT, wait_for(net, network, has_come)).await.is_err()
+    {
+        net.try_sealing(name)?;
+    }
+    wait_for(net, network, has_come).await
 }
 
 /// The same for one that is made of this machine's `settings`, and stays whoever is on it.

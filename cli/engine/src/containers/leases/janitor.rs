@@ -172,7 +172,7 @@ async fn lend_again(
     client.update_attachment(news).await?;
     let address = lent_address(&answer)?;
     if address != had {
-        arrival(runtime.net(), &container, &network, address).await?;
+        arrival(runtime.net(), &container, &network, address, None).await?;
         let runtime = runtime.clone();
         aside(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
     }
