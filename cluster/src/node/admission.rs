@@ -50,7 +50,9 @@ impl Call {
         let passed_on = header.is_some();
         let caller = match header {
             Some(_) if !peer.caller.as_ref().is_some_and(Caller::is_manager) => {
-                return Err(Status::permission_denied("only managers may speak for other nodes"));
+                // One that is being demoted has a worker's certificate before it stops passing on what its user asks.
+                let words = "only managers may speak for other nodes";
+                return Err(error::status(Code::PermissionDenied, ErrorKind::NotAManager, words));
             }
             Some(value) => read_caller(&value)?,
             None => peer.caller.clone(),

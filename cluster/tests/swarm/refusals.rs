@@ -105,6 +105,7 @@ async fn every_kind_of_call_is_checked_against_the_certificate() {
     request.metadata_mut().insert("skep-caller", "someone 1 swarm -".parse().unwrap());
     let refused = ControlClient::new(as_node(&worker, &manager)).list_nodes(request).await.unwrap_err();
     assert_eq!(words(&refused), "only managers may speak for other nodes");
+    assert_eq!(Error::from(refused).kind(), ErrorKind::NotAManager);
     let attach = CreateAttachmentRequest { node_id: manager.id().await, ..CreateAttachmentRequest::default() };
     let refused = ControlClient::new(as_node(&worker, &manager)).create_attachment(attach).await.unwrap_err();
     assert_eq!(refused.code(), not);
