@@ -65,6 +65,11 @@ impl Managers {
         self.peers.lane(&addr, lane)
     }
 
+    /// The address of the manager in use.
+    pub(crate) fn in_use(&self) -> Option<String> {
+        self.lock().used()
+    }
+
     /// The manager in use did not answer, or could not reach the leader: the next call takes another.
     pub(crate) fn failed(&self) {
         if let Some(addr) = self.lock().fail() {

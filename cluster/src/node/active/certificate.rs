@@ -61,8 +61,8 @@ impl Active {
     pub(super) async fn renew(&self) -> Result<(), NodeError> {
         let key = NodeKey::generate()?;
         let channel = self.managers.channel(Lane::Calls).await?;
-        let timing = self.config.timing;
-        let asked = ca::request_certificate(channel, "the manager", &key, Application::default(), timing).await;
+        let (addr, timing) = (self.managers.in_use().unwrap_or_default(), self.config.timing);
+        let asked = ca::request_certificate(channel, &addr, &key, Application::default(), timing).await;
         let issued = asked.inspect_err(|_| self.managers.failed())?;
         let (root, clock) = (self.files.root_pem()?, &self.config.surroundings.clock);
         ca::check_issued(&root, &issued.chain_pem, key.key_pem.as_bytes(), &self.identity(), clock)?;
