@@ -172,7 +172,7 @@ impl Agent {
             }
             // An election is over before that.
             let lost = clock.instant().saturating_duration_since(*lost_at.get_or_insert_with(|| clock.instant()));
-            if lost >= self.config.timing.scale(TROUBLE_MS) {
+            if error.is_shut_out() || lost >= self.config.timing.scale(TROUBLE_MS) {
                 self.config.trouble.send_replace(Some(format!("no session with a manager: {error}")));
             }
             match &error {

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::time::Duration;
 
+use skep_common::ErrorKind;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
@@ -71,6 +72,13 @@ pub(super) enum SessionError {
     /// Another manager is to pass the session on.
     #[error("another manager serves this node now")]
     Moves,
+}
+
+impl SessionError {
+    /// Whether this node is not let in, as after its removal: no election mends that.
+    pub(super) fn is_shut_out(&self) -> bool {
+        matches!(self, Self::Refused(status) if crate::error::kind_of(status) == ErrorKind::Forbidden)
+    }
 }
 
 impl From<Status> for SessionError {
@@ -360,6 +368,13 @@ mod tests {
         async fn has_better(&self, _: &str) -> bool {
             true
         }
+    }
+
+    #[test]
+    fn a_removed_node_is_shut_out_but_not_one_whose_manager_was_demoted() {
+        assert!(SessionError::from(Status::permission_denied("removed")).is_shut_out());
+        let demoted = crate::error::status(Code::PermissionDenied, ErrorKind::NotAManager, "demoted");
+        assert!(!SessionError::from(demoted).is_shut_out());
     }
 
     #[test]
