@@ -4,7 +4,7 @@
 //! STATE_DIR/tasks/TASK_ID   one api::Task with the status this node reached (protobuf)
 //! STATE_DIR/tables          api::WorkerState (protobuf)
 //! STATE_DIR/lease           until when it may run tasks that are the only ones, nanoseconds since the epoch (text)
-//! STATE_DIR/probe           for a moment, to see whether a disk that has refused something works again
+//! STATE_DIR/probe[.N]       for a moment, to see whether the disk has room for a container
 //! ```
 //! The agent is the only writer. Files are replaced by rename, so a reader sees the old or the new one.
 
@@ -30,6 +30,8 @@ const REFUSED_MS: u64 = 10_000;
 const HANGS_MS: u64 = 60_000;
 /// About what a container needs to be made.
 const PROBE_BYTES: usize = 64 << 10;
+/// And so many inodes, twice over.
+const PROBE_FILES: usize = 32;
 
 /// The worker's directory. Writes are done in order by a thread of its own: a slow disk holds up nobody who shares
 /// the runtime. Dropping it waits for them.
@@ -54,6 +56,8 @@ struct State {
     is_urgent: bool,
     closed: bool,
     is_writing: bool,
+    /// A probe is due, although nothing was refused here.
+    is_doubted: bool,
     /// The first error since a probe was written.
     refusal: Option<String>,
     /// When somebody first saw that error, or the write that is going on.
@@ -154,17 +158,22 @@ impl Disk {
     /// and each has a disk that refuses tried again.
     pub(super) fn trouble(&self, now: Instant, timing: Timing) -> Option<String> {
         let mut state = self.queue.lock();
+        if std::mem::take(&mut state.is_doubted) || state.refusal.is_some() {
+            state.files.insert(self.root.join("probe"), Content::Probe);
+            self.queue.changed.notify_all();
+        }
         let (reason, patience_ms) = match state.refusal.clone() {
-            Some(refusal) => {
-                state.files.insert(self.root.join("probe"), Content::Probe);
-                self.queue.changed.notify_all();
-                (refusal, REFUSED_MS)
-            }
+            Some(refusal) => (refusal, REFUSED_MS),
             None if state.is_writing => (format!("the disk of {} does not answer", self.root.display()), HANGS_MS),
             None => return None,
         };
         let since = *state.noticed.get_or_insert(now);
         (now.saturating_duration_since(since) >= timing.scale(patience_ms)).then_some(reason)
+    }
+
+    /// Has the disk tried at the next question: it may have room for these small files, and none for a container.
+    pub(super) fn doubt(&self) {
+        self.queue.lock().is_doubted = true;
     }
 
     /// All remembered tasks. A file that cannot be read is dropped: the managers know the task too.
@@ -269,7 +278,16 @@ fn write(path: &Path, content: Content) -> Result<(), FileError> {
         Content::Bytes(bytes) => replace(&bytes),
         Content::Task(bytes) => files::replace(path, &bytes, 0o600, Durability::Whole),
         Content::Tables(network) => replace(&WorkerState::from(network.tables.clone()).encode_to_vec()),
-        Content::Probe => replace(&[0_u8].repeat(PROBE_BYTES)).and_then(|()| write(path, Content::Nothing)),
+        Content::Probe => {
+            let empty: Vec<PathBuf> = (0..PROBE_FILES).map(|number| path.with_extension(number.to_string())).collect();
+            let made =
+                empty.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
+            let made = made.and_then(|()| replace(&[0_u8].repeat(PROBE_BYTES)));
+            for file in empty {
+                std::fs::remove_file(file).ok();
+            }
+            made.and_then(|()| write(path, Content::Nothing))
+        }
         Content::Nothing => match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(FileError::context("remove", path)(source)),
             _ => Ok(()),
@@ -330,6 +348,13 @@ mod tests {
         disk.queue.lock().is_writing = true;
         assert_eq!((trouble(20), trouble(79)), (None, None));
         assert!(trouble(80).unwrap().ends_with("does not answer"));
+        // Some files can be made, but too few.
+        std::fs::create_dir(disk.root.join("probe.9")).unwrap();
+        disk.doubt();
+        assert!(trouble(85).is_some());
+        work();
+        assert!(trouble(90).unwrap().contains("probe.9"));
+        assert_eq!(std::fs::read_dir(&disk.root).unwrap().count(), 1);
     }
 
     #[test]

@@ -425,6 +425,9 @@ impl TaskManager {
     /// Shows the reason, and waits a little longer each time.
     async fn pause(&mut self, what: &str, error: &(impl Display + Sync)) -> bool {
         tracing::warn!(%error, what, "task");
+        if self.state() < TaskState::Running {
+            self.shared.disk.doubt();
+        }
         self.tell(error.to_string());
         let pause = self.retry;
         self.retry = (self.retry * 2).min(RETRY_MAX);
