@@ -237,6 +237,7 @@ pub trait Controller: Send + Sync {
 
     /// Brings the container to what can be changed of it while it runs, as `task` has it now: limits, published ports of
     /// the routing mesh, and no lease where it needs none any more. Nothing where there is no container, or where it has all of that.
+    /// The ports need the mesh's network to have been configured.
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError>;
 
     /// Starts the container; returns when its process runs (healthy or not). It is handed what its secrets and configs

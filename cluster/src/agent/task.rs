@@ -86,6 +86,8 @@ pub(super) struct TaskManager {
     was_started: bool,
     /// Its container has what can be changed of it, as the managers want it.
     adjusted: bool,
+    /// That was done before its networks were carried, as by an agent that has just started: its ports of the mesh were left out.
+    adjusted_early: bool,
     /// It is being stopped because no leader answered. That is carried through, whoever answers meanwhile: a container that
     /// was told to stop has not ended by itself.
     is_let_go: bool,
@@ -115,6 +117,7 @@ impl TaskManager {
             retry: RETRY_MIN,
             was_started: false,
             adjusted: false,
+            adjusted_early: false,
             is_let_go: false,
             leased: None,
             renewals,
@@ -269,6 +272,7 @@ impl TaskManager {
 
     /// What cannot be changed now is no reason to stop what runs: it is told, and tried again at the next look.
     async fn adjust(&mut self) {
+        self.adjusted_early = !self.network_ready();
         match self.controller.adjust(&self.task).await {
             Ok(()) => {
                 self.adjusted = true;
@@ -522,6 +526,12 @@ impl TaskManager {
     }
 
     async fn wait(&mut self, for_container: bool) -> bool {
+        let mut carried = self.shared.carried.clone();
+        carried.mark_unchanged();
+        if self.adjusted_early && self.network_ready() {
+            (self.adjusted, self.adjusted_early) = (false, false);
+            return true;
+        }
         let controller = self.controller.clone();
         let has_files = for_container && self.has_files();
         let has_lease = for_container && self.lease_left().is_some_and(|left| !left.is_zero());
@@ -530,6 +540,7 @@ impl TaskManager {
             renewed = self.renewals.changed(), if has_lease => renewed.is_ok(),
             changed = self.wanted.changed() => changed.is_ok(),
             changed = self.blobs.changed(), if has_files => changed.is_ok(),
+            Ok(()) = carried.changed(), if for_container && self.adjusted_early => true,
             () = controller.changed(), if for_container => {
                 self.shared.clock.sleep(BREATH).await;
                 true

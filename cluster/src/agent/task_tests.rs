@@ -5,7 +5,7 @@ use futures::{FutureExt, StreamExt};
 
 use super::*;
 use crate::executor::{CannotOpen, Opened};
-use crate::model::{AssignedBlob, LogLine, LogOptions, PortConfig, TaskSpec, TunnelEnd};
+use crate::model::{AssignedBlob, LogLine, LogOptions, NetworkAttachment, PortConfig, TaskSpec, TunnelEnd};
 use crate::surroundings::HandClock;
 
 /// A container that runs until it is told to stop, ends well, and takes its time for it.
@@ -19,6 +19,7 @@ struct Slow {
     hook: watch::Sender<Option<&'static str>>,
     exists: watch::Sender<bool>,
     started: watch::Sender<bool>,
+    adjustments: watch::Sender<usize>,
 }
 
 impl Slow {
@@ -27,7 +28,8 @@ impl Slow {
         let (is_open, clients) = (watch::Sender::new(true), watch::Sender::new(0));
         let (leases, hook) = (std::sync::Mutex::default(), watch::Sender::new(None));
         let (exists, started) = (watch::Sender::new(true), watch::Sender::new(true));
-        Arc::new(Self { running, may_end, leases, is_open, clients, hook, exists, started })
+        let adjustments = watch::Sender::new(0);
+        Arc::new(Self { running, may_end, leases, is_open, clients, hook, exists, started, adjustments })
     }
 }
 
@@ -60,6 +62,7 @@ impl Controller for Slow {
     }
 
     async fn adjust(&self, _: &Task) -> Result<(), ExecutorError> {
+        self.adjustments.send_modify(|count| *count += 1);
         Ok(())
     }
 
@@ -236,4 +239,26 @@ async fn a_container_that_was_never_started_goes_when_its_task_is_over() {
         assert_eq!(manager.act().now_or_never(), None);
         assert_eq!(*controller.exists.borrow(), stays, "{state:?}, started: {started}");
     }
+}
+
+#[tokio::test]
+async fn a_new_agent_adjusts_a_container_once_more_when_it_knows_the_networks() {
+    let state = tempfile::tempdir().unwrap();
+    let hands = HandClock::at(1_000_000_000_000);
+    let (mut shared, mut task) = alone(&hands, state.path(), i64::MAX);
+    let carried = watch::Sender::new(Carried::default());
+    Arc::get_mut(&mut shared).unwrap().carried = carried.subscribe();
+    task.spec.single = false;
+    task.networks = vec![NetworkAttachment { network_id: "mesh".into(), ..NetworkAttachment::default() }];
+    let controller = Slow::new();
+    let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+    let mut manager = TaskManager::new(task, wanted, controller.clone(), shared);
+
+    let mut waiting = Box::pin(manager.act());
+    assert_eq!((&mut waiting).now_or_never(), None);
+    carried.send_replace(Carried { networks: ["mesh".into()].into(), ..Carried::default() });
+    assert_eq!(waiting.now_or_never(), Some(true));
+    let steps: Vec<_> = (0..3).map(|_| manager.act().now_or_never()).collect();
+    assert_eq!(steps, [Some(true), None, None]);
+    assert_eq!(*controller.adjustments.borrow(), 2);
 }
