@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
-use skep_tests::{Finished, Lab, program};
+use skep_tests::Finished;
 
 use crate::oci::{Bench, remove_cgroup};
 
@@ -146,26 +146,4 @@ fn without_systemd_the_flag_is_named() {
     bench.configure(|config| config["linux"]["cgroupsPath"] = json!("system.slice:skep-test:one"));
     beside(&bench, nobody.path(), &create).fails_saying(1, &["--systemd-cgroup needs systemd", "cgroupfs"]);
     bench.oci(&["state", "one"]).fails_saying(1, &["container does not exist"]);
-}
-
-#[test]
-fn an_agent_that_a_command_starts_asks_for_a_scope_and_can_do_without() {
-    let (lab, directory) = (Lab::without_images(1).unwrap(), tempfile::tempdir().unwrap());
-    let node = lab.node(1);
-    let listener = UnixListener::bind(directory.path().join("private")).unwrap();
-    let (tell, told) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
-        serve(listener.accept().unwrap().0, 0, |call| {
-            tell.send(process_of(call)).unwrap();
-            Err(io::ErrorKind::Unsupported.into())
-        })
-    });
-    let place = "/bin/mount -t tmpfs tmpfs /run && /bin/ln -s \"$0\" /run/systemd && exec \"$@\"";
-    let unshare = program::tool(&["sh", "-c", "command -v unshare"]).unwrap();
-    let mut apart = Command::new(unshare.trim());
-    apart.args(["-m", "/bin/sh", "-c", place]).arg(directory.path());
-    let mut init = node.command_by(apart, &["swarm", "init", "--advertise-addr", &node.address.to_string()]);
-    program::run(&mut init).unwrap().ok();
-    assert_eq!(node.agents(), [i32::try_from(told.try_recv().unwrap()).unwrap()]);
-    node.skep(&["swarm", "leave", "--force"]).ok();
 }

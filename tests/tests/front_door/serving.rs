@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixDatagram;
+use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -15,6 +15,8 @@ use skep_tests::api::{Api, finish};
 use skep_tests::http::{Answer, Connection};
 use skep_tests::program::{start, tool};
 use skep_tests::{Lab, Node, lab, leaks, swarm, sweep, wait_until};
+
+use crate::scopes;
 
 fn ping(socket: &Path) -> Result<Answer> {
     Connection::open(socket)?.ask("GET", "/_ping", "")
@@ -72,6 +74,28 @@ fn an_agent_of_systemd_says_when_it_answers_and_stays_for_the_next_swarm() {
     }
     assert!(agent.is_running());
     node.stop_agent();
+}
+
+#[test]
+fn an_agent_that_a_command_starts_asks_for_a_scope_and_can_do_without() {
+    let (lab, directory) = (Lab::without_images(1).unwrap(), tempfile::tempdir().unwrap());
+    let node = lab.node(1);
+    let listener = UnixListener::bind(directory.path().join("private")).unwrap();
+    let (tell, told) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        scopes::serve(listener.accept().unwrap().0, 0, |call| {
+            tell.send(scopes::process_of(call)).unwrap();
+            Err(std::io::ErrorKind::Unsupported.into())
+        })
+    });
+    let place = "/bin/mount -t tmpfs tmpfs /run && /bin/ln -s \"$0\" /run/systemd && exec \"$@\"";
+    let unshare = tool(&["sh", "-c", "command -v unshare"]).unwrap();
+    let mut apart = Command::new(unshare.trim());
+    apart.args(["-m", "/bin/sh", "-c", place]).arg(directory.path());
+    let mut init = node.command_by(apart, &["swarm", "init", "--advertise-addr", &node.address.to_string()]);
+    finish(&mut init).ok();
+    assert_eq!(node.agents(), [i32::try_from(told.try_recv().unwrap()).unwrap()]);
+    node.skep(&["swarm", "leave", "--force"]).ok();
 }
 
 /// The processes that serve a node's API.
