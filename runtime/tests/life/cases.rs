@@ -310,12 +310,13 @@ fn pause_and_unpause(node: &Node) {
     assert_eq!(node.state(&id).status, Status::Exited);
 }
 
-/// An archive into which something is written as often as somebody waits for that, and then all of the rest.
+/// An archive that tells when it is written to, and takes nothing until nobody listens any more.
 struct Waits(SyncSender<()>);
 
 impl Write for Waits {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.send(()).ok();
+        // The first is taken, to know that it has begun. A small archive is written in one piece, so the second has to hold it up.
+        self.0.send(()).and_then(|()| self.0.send(())).ok();
         Ok(bytes.len())
     }
 
