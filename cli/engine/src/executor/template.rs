@@ -60,14 +60,17 @@ impl Facts {
             ExecutorError::Fatal(format!("{} {} cannot be expanded{words}", blob.kind(), blob.name))
         };
         let text = std::str::from_utf8(&blob.data).map_err(|_| failed(Some("it is not text")))?;
-        let missing = Arc::new(OnceLock::new());
+        let missing = Arc::new(OnceLock::<(&str, String)>::new());
         let lookup = |name: &'static str, known: Vec<(String, String)>| {
             let missing = Arc::clone(&missing);
             let find = move |wanted: &str| match known.iter().find(|(key, _)| key == wanted) {
                 Some((_, value)) => Ok(value.clone()),
                 // As docker has it.
                 None if name == "env" => Ok(String::new()),
-                None => Err(missing.get_or_init(|| format!("{name} target {wanted} not found")).clone()),
+                None => {
+                    missing.set((name, wanted.to_owned())).ok();
+                    Err("not found".to_owned())
+                }
             };
             (name, Box::new(find) as Lookup)
         };
@@ -80,7 +83,8 @@ impl Facts {
         let template = template::compile_with(text, lookups).map_err(|words| failed(Some(&words)))?;
         let filled = self.render(&template).map_err(|words| {
             let costly = words.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
-            failed(missing.get().map(String::as_str).or(costly))
+            let missing = missing.get().map(|(kind, target)| not_found(kind, target, text));
+            failed(missing.as_deref().or(costly))
         })?;
         Ok(filled.into_bytes())
     }
@@ -93,6 +97,14 @@ impl Facts {
             Ok((name.to_owned(), value.to_owned()))
         });
         variables.collect()
+    }
+}
+
+/// A target is named only where the template spells it out: another may be made of a secret.
+fn not_found(kind: &str, target: &str, template: &str) -> String {
+    match ['"', '`'].iter().any(|quote| template.contains(&format!("{quote}{target}{quote}"))) {
+        true => format!("{kind} target {target} not found"),
+        false => format!("{kind} target not found (its name is computed, and may show a secret)"),
     }
 }
 
@@ -160,6 +172,8 @@ mod tests {
         let error = app("{{range 100000}}{{end}}").unwrap_err().to_string();
         assert_eq!(error, "config it cannot be expanded: it takes too much");
         for hostile in [
+            r#"{{secret (secret "password")}}"#,
+            r#"{{secret "password" | printf "/etc/%s" | config}}"#,
             r#"{{index (secret "password") "x"}}"#,
             r#"{{(secret "password").Length}}"#,
             r#"{{truncate "a" (secret "password")}}"#,
