@@ -1,10 +1,12 @@
-//! Files of variables: `.env` and those of `env_file`.
+//! Files of variables: `.env` and those of `env_file`. Passwords are kept in them, so an error names its line and quotes no value.
 
 use std::sync::Arc;
 
 use crate::Environment;
 use crate::interpolate::Interpolation;
 use crate::place::{Error, Place, Result};
+
+const NO_STATEMENT: &str = "the line is no NAME=VALUE";
 
 /// The variables of a file. A name alone has the value that it has in `environment`, by which texts are completed, too.
 ///
@@ -45,7 +47,7 @@ pub(crate) fn read_raw(file: &str, text: &str, environment: &Environment) -> Res
         let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value.to_owned())));
         if name.is_empty() || name.contains(char::is_whitespace) {
             let place = Place { file: Arc::from(file), line: index + 1 };
-            return Err(Error::at(&place, format!("{line:?} is no NAME=VALUE")));
+            return Err(Error::at(&place, NO_STATEMENT));
         }
         if let Some(value) = value.or_else(|| environment.get(name).cloned()) {
             found.insert(name.to_owned(), value);
@@ -77,7 +79,7 @@ fn read_statement<'a>(
     let name = name.strip_prefix("export ").map_or(name, str::trim_start);
     let is_name = |character: char| character.is_alphanumeric() || "_.-[]".contains(character);
     if name.is_empty() || !name.chars().all(is_name) {
-        return Err(format!("{line:?} is no NAME=VALUE"));
+        return Err(NO_STATEMENT.to_owned());
     }
     if end == line.len() {
         *rest = after;
@@ -86,8 +88,8 @@ fn read_statement<'a>(
     let value = statement[end + 1..].trim_start_matches([' ', '\t']);
     let (value, after) = match value.chars().next() {
         Some(quote @ ('"' | '\'')) => {
-            let (inner, after) =
-                quoted(&value[1..], quote).ok_or_else(|| format!("{line:?} has a quote that is not closed"))?;
+            let (inner, after) = quoted(&value[1..], quote)
+                .ok_or_else(|| format!("the value of {name} has a quote that is not closed"))?;
             // What follows on the line is a comment.
             let after = after.split_once('\n').map_or("", |(_, after)| after);
             (if quote == '"' { expand(&unescaped(&inner), known)? } else { inner }, after)
@@ -143,7 +145,7 @@ fn unescaped(text: &str) -> String {
 }
 
 fn expand(text: &str, known: &Environment) -> Result<String, String> {
-    Interpolation::new(known).text(text)
+    Interpolation::discreet(known).text(text)
 }
 
 #[cfg(test)]
@@ -176,5 +178,16 @@ mod tests {
         assert_eq!(raw, Environment::from(expected));
         let error = read_raw("app.env", "A=1\nthis is none\n", &environment).unwrap_err().to_string();
         assert!(error.starts_with("app.env:2: "), "{error}");
+    }
+
+    #[test]
+    fn no_error_quotes_a_value() {
+        let environment = Environment::new();
+        for text in ["A='hunter2", "A hunter2", "A B=hunter2", "A=hunter2${", "A=${B:-hunter2${}}"] {
+            let error = read("app.env", text, &environment).unwrap_err().to_string();
+            assert!(error.starts_with("app.env:1: ") && !error.contains("hunter2"), "{error}");
+        }
+        let error = read_raw("app.env", "A =hunter2", &environment).unwrap_err().to_string();
+        assert!(!error.contains("hunter2"), "{error}");
     }
 }

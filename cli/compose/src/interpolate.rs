@@ -14,11 +14,18 @@ pub(crate) struct Interpolation<'a> {
     environment: &'a Environment,
     /// Names that have no value, and nothing that stands in for it.
     missing: BTreeSet<String>,
+    /// An error does not quote the text.
+    is_discreet: bool,
 }
 
 impl<'a> Interpolation<'a> {
     pub(crate) fn new(environment: &'a Environment) -> Self {
-        Self { environment, missing: BTreeSet::new() }
+        Self { environment, missing: BTreeSet::new(), is_discreet: false }
+    }
+
+    /// For texts that may be passwords.
+    pub(crate) fn discreet(environment: &'a Environment) -> Self {
+        Self { is_discreet: true, ..Self::new(environment) }
     }
 
     /// Does it in every text of a document; returns what its user should know.
@@ -61,7 +68,11 @@ impl<'a> Interpolation<'a> {
     }
 
     fn within(&mut self, text: &str, depth: usize) -> Result<String, String> {
-        let invalid = || format!("invalid interpolation format: {text:?}. You may need to escape any $ with another $");
+        let is_discreet = self.is_discreet;
+        let invalid = || {
+            let quoted = if is_discreet { String::new() } else { format!(": {text:?}") };
+            format!("invalid interpolation format{quoted}. You may need to escape any $ with another $")
+        };
         if depth > DEPTH_MAX {
             return Err(invalid());
         }
