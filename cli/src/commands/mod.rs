@@ -30,6 +30,7 @@ pub(crate) mod version;
 mod volume;
 
 use anyhow::{Result, bail};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::args::container::Command as OfContainer;
 use crate::args::image::Command as OfImage;
@@ -47,6 +48,9 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
         return Ok(0);
     };
     let is_server = matches!(command, Command::Agent(_) | Command::Api(_));
+    if is_server {
+        leave_no_core();
+    }
     let level = logging::level(cli.log_level.as_deref(), cli.debug, if is_server { "info" } else { "error" });
     rootless::settle(&command, &mut cli.global)?;
     elsewhere::refuse(&command, &cli.global.run_root)?;
@@ -59,6 +63,15 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     logging::start(&level, None, None)?;
     defaults::fill(&mut command)?;
     verb(&node, command)
+}
+
+/// A panic aborts, and a core dump would put the secrets and keys in memory on the disk. Containers have limits of their own.
+fn leave_no_core() {
+    // Not 0, which the kernel ignores where it pipes dumps to a program (its fs/coredump.c).
+    const NONE: u64 = 1;
+    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_CORE) {
+        setrlimit(Resource::RLIMIT_CORE, NONE.min(hard), hard).ok();
+    }
 }
 
 fn verb(node: &Node, command: Command) -> Result<i32> {

@@ -28,6 +28,14 @@ fn holders(directory: &Path) -> Vec<String> {
     found
 }
 
+/// Whether a process has the limit by which the kernel dumps it neither to a file nor to a program, or cannot have it.
+fn leaves_no_core(pid: i32) -> bool {
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).unwrap();
+    let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();
+    let words: Vec<&str> = core.split_whitespace().collect();
+    words[0] == "1" || words[1] == "0"
+}
+
 /// Runs a command with a file for its standard input.
 fn fed(node: &Node, words: &[&str], file: &Path) -> String {
     let started = program::start(node.command(words).stdin(File::open(file).unwrap())).unwrap();
@@ -91,6 +99,7 @@ fn tasks_find_secrets_and_configs_as_files_and_no_disk_has_them() {
         assert_eq!(holders(&node.root), [""; 0]);
         assert_eq!(holders(&node.run_root), [""; 0]);
     }
+    assert!(leaves_no_core(two.agents()[0]));
     let listed = one.skep(&["secret", "ls", "--filter", "label=of=db", "--format", "{{.ID}} {{.Name}}"]).ok();
     assert_eq!(listed, format!("{id} db"));
     let shown = one.skep(&["config", "inspect", "--pretty", "app"]).ok();
