@@ -4,7 +4,6 @@
 //! began, or for a later one (scaling makes another version, too); what became of the attempts says how many slots are busy, settled and failed.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use skep_common::duration::{self, SECOND_NS};
 
@@ -12,8 +11,8 @@ use super::Context;
 use super::slots::Slot;
 use crate::brain::Decision;
 use crate::model::{
-    MONITOR_DEFAULT_NS, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState, UPDATE_IN_PROGRESS,
-    UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, replaces,
+    MONITOR_DEFAULT_NS, NetworkId, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
+    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, replaces,
 };
 use crate::store::View;
 
@@ -241,16 +240,32 @@ fn give_up_what_is_gone(view: &View, service: &mut Service) -> String {
         false
     });
     for network in spec.task.networks.iter_mut().filter(|network| !network.virtual_address.is_empty()) {
-        let is_it = |address: &str| address.split('/').next() == network.virtual_address.split('/').next();
-        let has_it = |other: &&Arc<Service>| {
-            other.virtual_ips().iter().any(|vip| vip.network_id == network.target && is_it(&vip.address))
-        };
-        if let Some(other) = others().find(has_it) {
-            said += &format!("; service {} has its address {} now", other.name(), network.virtual_address);
+        if let Some(holder) = holder(view, id.as_str(), &network.target, &network.virtual_address) {
+            said += &format!("; {holder} has its address {} now", network.virtual_address);
             network.virtual_address.clear();
         }
     }
     said
+}
+
+/// Who has an address of a network, in words, unless it is the virtual one of the service `own`.
+fn holder(view: &View, own: &str, network: &NetworkId, address: &str) -> Option<String> {
+    let is_it = |on: &NetworkId, other: &str| on == network && other.split('/').next() == address.split('/').next();
+    let mut others = view.services().values().filter(|other| other.id.as_str() != own);
+    if let Some(other) = others.find(|it| it.virtual_ips().iter().any(|vip| is_it(&vip.network_id, &vip.address))) {
+        return Some(format!("service {}", other.name()));
+    }
+    let mut tasks = view.tasks_of_network(network).filter(|task| task.state() <= TaskState::Running);
+    if let Some(task) = tasks.find(|task| task.networks.iter().any(|leg| is_it(&leg.network_id, &leg.address))) {
+        return Some(format!("task {}", task.id));
+    }
+    let mut nodes = view.nodes_of_network(network);
+    if let Some(node) = nodes.find(|node| node.attachments.iter().any(|leg| is_it(&leg.network_id, &leg.address))) {
+        return Some(format!("node {}", node.hostname()));
+    }
+    let lent =
+        view.attachments().values().find(|lent| lent.is_allocated() && is_it(&lent.network_id, &lent.address))?;
+    Some(format!("container {}", lent.container_name))
 }
 
 fn advance(

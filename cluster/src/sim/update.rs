@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::model::{
-    Mode, Network, NetworkAttachmentSpec, Node, NodeAvailability, PublishMode, RestartCondition, RestartPolicy,
-    ServiceSpec, TaskState, UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
+    Attachment, IpamConfig, Mode, Network, NetworkAttachmentSpec, Node, NodeAvailability, PublishMode,
+    RestartCondition, RestartPolicy, ServiceSpec, TaskState, UpdateConfig, UpdateFailureAction, UpdateOrder,
+    UpdateState,
 };
 
 fn with_update(mut spec: ServiceSpec, config: UpdateConfig) -> ServiceSpec {
@@ -217,6 +218,39 @@ fn a_rollback_that_does_without_the_last_port_leaves_no_task_a_way_out_of_intern
     assert_eq!(update_state(&world), UpdateState::RollbackCompleted);
     let legs: Vec<usize> = world.up("s").iter().map(|task| task.networks.len()).collect();
     assert_eq!(legs, [1, 1, 1]);
+}
+
+#[test]
+fn a_rollback_does_without_the_address_that_a_container_has_got_meanwhile() {
+    let mut world = World::new(1, 0);
+    world.set_fate("bad", Fate::Fails);
+    world.add_network("app", false);
+    let mut app = Network::clone(&world.view.networks()["app"]);
+    app.spec.ipam = vec![IpamConfig { subnet: "10.9.0.0/24".into(), ..IpamConfig::default() }];
+    world.commit(vec![crate::store::update(app)]);
+    world.tick();
+    let config = UpdateConfig { failure_action: UpdateFailureAction::Rollback, ..one_by_one() };
+    let mut spec = with_update(on_network(replicated(1, "v1"), "app"), config);
+    spec.task.networks[0].virtual_address = "10.9.0.50".into();
+    world.add_service("s", spec).unwrap();
+    world.ticks(6);
+    let moved = |spec: &mut ServiceSpec| {
+        image("bad")(spec);
+        spec.task.networks[0].virtual_address = "10.9.0.60".into();
+    };
+    world.update_service("s", moved).unwrap();
+    world.commit(vec![crate::store::create(Attachment {
+        id: "lent".into(),
+        network_id: "app".into(),
+        node_id: "node0".into(),
+        container_name: "other".into(),
+        address: "10.9.0.50/24".into(),
+        ..Attachment::default()
+    })]);
+    world.ticks(80);
+    assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 1)]));
+    let said = world.view.services()["s"].update_status.clone().unwrap().message;
+    assert_eq!(said, "rollback completed; container other has its address 10.9.0.50 now");
 }
 
 #[test]
