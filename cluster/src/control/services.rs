@@ -9,7 +9,7 @@ use skep_common::ErrorKind;
 use tonic::Request;
 
 use super::runs::runs;
-use super::updates::{aborted, promoted, respecified, rolled_back};
+use super::updates::{aborted, no_way_back, promoted, respecified, rolled_back};
 use super::{ControlService, Stream, logins, out_of_sequence, refs, spec};
 use crate::allocator;
 use crate::api::{
@@ -122,7 +122,10 @@ impl ControlService {
                 let is_reached_as_before = stored.endpoint.is_some()
                     && stored.spec.endpoint == updated.spec.endpoint
                     && stored.spec.task.networks == updated.spec.task.networks;
-                let mut updated = if is_reached_as_before { updated } else { reachable(view, updated)? };
+                let refused =
+                    |error: Error| if request.abort || request.rollback { no_way_back(&stored, &error) } else { error };
+                let mut updated =
+                    if is_reached_as_before { updated } else { reachable(view, updated).map_err(refused)? };
                 // What was forced once is not forced again by going back to it.
                 let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
                 if is_forced {

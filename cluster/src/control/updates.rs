@@ -202,7 +202,7 @@ pub(super) fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &
             stored.name()
         )));
     };
-    spec::check_service(view, &mut previous, Some(&stored.id))?;
+    spec::check_service(view, &mut previous, Some(&stored.id)).map_err(|error| no_way_back(stored, &error))?;
     view.close_way_out(&stored.spec, &mut previous);
     let mut service = stored.clone();
     // Going back once more would give it to all tasks, without a canary.
@@ -223,6 +223,16 @@ pub(super) fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &
         ..UpdateStatus::default()
     });
     Ok(service)
+}
+
+/// The refusal of a previous specification, which names something that the user has not asked for.
+pub(super) fn no_way_back(service: &Service, error: &Error) -> Error {
+    let name = service.name();
+    let words = format!(
+        "service {name} cannot go back to its previous spec: {error}. `skep service update` can take back the rest: see \
+         PreviousSpec in `skep service inspect {name}`"
+    );
+    Error::new(error.kind(), words)
 }
 
 #[cfg(test)]

@@ -187,6 +187,8 @@ fn a_rollback_does_without_the_port_that_another_service_has_got_meanwhile() {
     };
     world.update_service("s", moved).unwrap();
     world.add_service("other", published(replicated(1, "v1"), 8080)).unwrap();
+    let refused = world.roll_back_service("s").unwrap_err();
+    assert!(refused.message().contains("cannot go back to its previous spec: port '8080'"), "{refused}");
     world.ticks(80);
     assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 2)]));
     assert_eq!(update_state(&world), UpdateState::RollbackCompleted);
