@@ -52,7 +52,7 @@ impl ListBlobs {
 pub struct NewVersion {
     /// Its number.
     pub number: u64,
-    /// Ids of the services whose tasks are replaced.
+    /// Ids of the services to be waited for: they are updated, or their tasks expand it as a template.
     pub services: Vec<String>,
 }
 

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Request;
 
 use super::blobs::check_data;
+use super::services::counts;
 use super::updates::respecified;
 use super::{ControlService, logins, out_of_sequence, refs, spec};
 use crate::api::{RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
@@ -148,7 +149,11 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool, except: &[String], no
             has_other |= reference.version != blob.version;
             (reference.version, reference.in_place) = (blob.version, is_way_to_tell(&blob.on_change));
         }
-        if !has_other || except.iter().any(|id| id == stored.id.as_str()) {
+        let is_excepted = except.iter().any(|id| id == stored.id.as_str());
+        if !has_other || is_excepted {
+            if is_new && !is_excepted && tries_template(view, stored, &blob) {
+                answer.service_ids.push(stored.id.to_string());
+            }
             needed.extend(versions(view, stored, &blob.id));
             continue;
         }
@@ -170,6 +175,16 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool, except: &[String], no
     });
     actions.push(update(blob));
     (actions, answer)
+}
+
+/// Whether who waits for the service learns if a template can be expanded, and is held up by nothing else.
+fn tries_template(view: &View, service: &Service, blob: &Blob) -> bool {
+    if blob.template_driver.is_empty() || !follows(&service.spec.task.container, &blob.id) {
+        return false;
+    }
+    let counts = counts(view, service);
+    let is_at_rest = !service.spec.mode.is_job() && service.phase() == Phase::Idle;
+    is_at_rest && counts.running > 0 && counts.running == counts.desired
 }
 
 /// Whether a container has the version in force, whichever that is.

@@ -195,7 +195,8 @@ fn a_broken_template_holds_back_no_other_file() {
             (read == contents && is_told).then_some(()).ok_or(format!("{read:?} and {told:?}"))
         });
     };
-    store(&["config", "update", "-d", "app"], "{{secret \"other\"}}");
+    fs::write(&path, "{{secret \"other\"}}").unwrap();
+    node.skep(&["config", "update", "app", &path.display().to_string()]).fails_saying(1, &["cannot be expanded"]);
     shows("first web", "config app cannot be expanded");
     store(&["secret", "update", "-d", "db"], "second");
     shows("second web", "config app cannot be expanded");
@@ -203,6 +204,7 @@ fn a_broken_template_holds_back_no_other_file() {
     shows("second mended", "");
 
     // A service that keeps its version is updated, and who waits for that is told.
+    node.skep(&["service", "rm", "web"]).ok();
     node.skep(&["service", "create", "--name", "kept", "--config", "app", "busybox", "sleep", "100000"]).ok();
     fs::write(&path, "{{secret \"other\"}}").unwrap();
     let update = ["config", "update", "--on-change", "none", "app", &path.display().to_string()];
