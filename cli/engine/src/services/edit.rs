@@ -13,6 +13,7 @@ use skep_cluster::api::{
 use skep_common::mount_point::same_place;
 use skep_common::names::capabilities;
 
+use super::words::Word;
 use super::{check, privileges, request};
 use crate::containers::config::security_option;
 use crate::docker::create::DeviceMapping;
@@ -105,20 +106,26 @@ pub struct Edit {
 }
 
 impl Swarm {
-    /// Changes a specification; networks are found by their names.
+    /// Changes a specification; networks are found by their names. Returns a warning for what is to go and is not there.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for what cannot be, such as two new mounts at one place, or a number of tasks
     /// where the nodes say how many there are; [`crate::ErrorKind::NotSupported`] for what skep cannot do;
     /// [`crate::ErrorKind::NotFound`] for a network to be removed that is not there.
-    pub(super) async fn apply(&self, edit: &Edit, spec: &mut ServiceSpec) -> Result<()> {
+    pub(super) async fn apply(&self, edit: &Edit, spec: &mut ServiceSpec) -> Result<Vec<String>> {
         let mut edit = edit.clone();
+        let mut missing = edit.missing(spec)?;
         for name in edit.networks.removed.clone() {
             // The specification has ids; one that was never resolved has the name.
-            let found = self.client().get_network(GetNetworkRequest { r#ref: name }).await?;
-            edit.networks.removed.push(found.network.unwrap_or_default().id);
+            let found = self.client().get_network(GetNetworkRequest { r#ref: name.clone() }).await?;
+            let id = found.network.unwrap_or_default().id;
+            if !spec.task.iter().flat_map(|task| &task.networks).any(|own| own.target == id || own.target == name) {
+                missing.push(format!("network {name}"));
+            }
+            edit.networks.removed.push(id);
         }
-        edit.apply(spec)
+        edit.apply(spec)?;
+        Ok(missing.iter().map(|what| format!("not removed: the service has no {what}")).collect())
     }
 }
 
@@ -131,6 +138,56 @@ impl Edit {
     /// The image that it names, which has to be looked up.
     pub(super) fn image(&self) -> Option<&str> {
         self.set.task_template.container_spec.as_ref()?.image.as_deref()
+    }
+
+    /// What is to be removed and is not there, in words; networks aside.
+    fn missing(&self, spec: &ServiceSpec) -> Result<Vec<String>> {
+        let labels = spec.annotations.clone().unwrap_or_default().labels;
+        let ports = spec.endpoint.clone().unwrap_or_default().ports;
+        let task = spec.task.clone().unwrap_or_default();
+        let (placement, own) = (task.placement.unwrap_or_default(), task.container.unwrap_or_default());
+        let (spread, affinities) = request::preferences(&self.preferences.removed);
+        let liked: Vec<String> = affinities.into_iter().map(|affinity| affinity.service).collect();
+        let mut missing: Vec<String> = Vec::new();
+        let mut look = |what: &str, removed: &[String], is_there: &dyn Fn(&String) -> bool| {
+            missing.extend(removed.iter().filter(|&key| !is_there(key)).map(|key| format!("{what} {key}")));
+        };
+        look("label", &self.labels.removed, &|key| labels.contains_key(key));
+        look("dependency", &self.after.removed, &|key| spec.after.iter().any(|it| it.service == *key));
+        look("constraint", &self.constraints.removed, &|key| {
+            placement.constraints.iter().any(|it| bare(it) == bare(key))
+        });
+        look("spread over", &spread, &|key| placement.spread.contains(key));
+        look("affinity to", &liked, &|key| placement.affinities.iter().any(|it| it.service == *key));
+        look("container label", &self.container_labels.removed, &|key| own.labels.contains_key(key));
+        look("variable called", &self.env.removed, &|key| own.env.iter().any(|it| name(it) == key.as_str()));
+        look("group", &self.groups.removed, &|key| own.groups.contains(key));
+        look("DNS server", &self.dns_nameservers.removed, &|key| own.dns_nameservers.contains(key));
+        look("search domain", &self.dns_search.removed, &|key| own.dns_search.contains(key));
+        look("DNS option", &self.dns_options.removed, &|key| own.dns_options.contains(key));
+        look("sysctl", &self.sysctls.removed, &|key| own.sysctls.contains_key(key));
+        look("ulimit", &self.ulimits.removed, &|key| own.ulimits.iter().any(|it| it.name == *key));
+        look("device at", &self.devices.removed, &|key| own.devices.iter().any(|it| it.target == *key));
+        look("security option", &self.security_opt.removed, &|key| {
+            own.security_opt.iter().any(|it| means_option(key, it))
+        });
+        look("mount at", &self.mounts.removed, &|key| own.mounts.iter().any(|it| same_place(key, &it.target)));
+        look("secret called", &self.secrets.removed, &|key| own.secrets.iter().any(|it| it.name == *key));
+        look("config called", &self.configs.removed, &|key| own.configs.iter().any(|it| it.name == *key));
+        for host in self.hosts.removed.iter().filter(|host| !own.hosts.iter().any(|line| means_host(host, line))) {
+            missing.push(format!("host {} {}", host.name, host.address).trim_end().to_owned());
+        }
+        for port in &self.ports.removed {
+            let port = request::port(port)?;
+            if !ports.iter().any(|it| means_port(&port, it)) {
+                let target = format!("{}/{}", port.target_port, port.protocol().word());
+                missing.push(match port.published_port {
+                    0 => format!("target port {target}"),
+                    published => format!("port {published}:{target}"),
+                });
+            }
+        }
+        Ok(missing)
     }
 
     fn apply(&self, spec: &mut ServiceSpec) -> Result<()> {
@@ -168,7 +225,6 @@ impl Edit {
 
     fn task(&self, task: &mut TaskSpec) -> Result<()> {
         let placement = task.placement.get_or_insert_default();
-        let bare = |rule: &String| rule.replace(' ', "");
         placement.constraints.retain(|rule| !self.constraints.removed.iter().any(|gone| bare(gone) == bare(rule)));
         add_missing(&mut placement.constraints, self.constraints.added.iter().cloned());
         let (fewer, fewer_affinities) = request::preferences(&self.preferences.removed);
@@ -255,13 +311,34 @@ impl Edit {
         let options = self.security_opt.added.iter().map(|option| security_option(option));
         let options = options.collect::<Result<Vec<_>>>()?;
         container.security_opt.retain(|old| {
-            !self.security_opt.removed.iter().any(|removed| removed == old || removed == subject(old))
+            !self.security_opt.removed.iter().any(|removed| means_option(removed, old))
                 && !options.iter().any(|new| subject(new) == subject(old))
         });
         container.security_opt.extend(options);
         container.security_opt = privileges::settled(mem::take(&mut container.security_opt));
         Ok(())
     }
+}
+
+/// A constraint as it is compared.
+fn bare(rule: &str) -> String {
+    rule.replace(' ', "")
+}
+
+fn means_host(removed: &Host, line: &str) -> bool {
+    let mut words = line.split_whitespace();
+    let (address, name) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    name == removed.name && (removed.address.is_empty() || address == removed.address)
+}
+
+fn means_port(removed: &PortConfig, port: &PortConfig) -> bool {
+    removed.target_port == port.target_port
+        && removed.protocol == port.protocol
+        && (removed.published_port == 0 || removed.published_port == port.published_port)
+}
+
+fn means_option(removed: &str, option: &str) -> bool {
+    removed == option || removed == subject(option)
 }
 
 /// What a security option is about: what stands before its `=`.
@@ -326,11 +403,7 @@ pub fn overridden(variables: impl IntoIterator<Item = String>) -> Vec<String> {
 
 fn hosts(lines: &mut Vec<String>, change: &Change<Host, Host>) {
     for removed in &change.removed {
-        lines.retain(|line| {
-            let mut words = line.split_whitespace();
-            let (address, name) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-            name != removed.name || !removed.address.is_empty() && address != removed.address
-        });
+        lines.retain(|line| !means_host(removed, line));
     }
     add_missing(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
 }
@@ -338,13 +411,7 @@ fn hosts(lines: &mut Vec<String>, change: &Change<Host, Host>) {
 fn ports(ports: &mut Vec<PortConfig>, change: &Change<docker::PortConfig, docker::PortConfig>) -> Result<()> {
     let read = |ports: &[docker::PortConfig]| ports.iter().map(request::port).collect::<Result<Vec<_>>>();
     let removed = read(&change.removed)?;
-    ports.retain(|port| {
-        !removed.iter().any(|removed| {
-            removed.target_port == port.target_port
-                && removed.protocol == port.protocol
-                && (removed.published_port == 0 || removed.published_port == port.published_port)
-        })
-    });
+    ports.retain(|port| !removed.iter().any(|removed| means_port(removed, port)));
     for added in read(&change.added)? {
         ports.retain(|port| {
             port.protocol != added.protocol
@@ -409,6 +476,9 @@ mod tests {
             mounts: Change { removed: Vec::new(), added: vec![tmpfs] },
             ..Edit::default()
         };
+        assert!(edit.missing(&spec).unwrap().is_empty());
+        let missing = edit.missing(&ServiceSpec::default()).unwrap();
+        assert_eq!(missing, ["variable called B", "host db 10.0.0.1", "target port 80/tcp"]);
         edit.apply(&mut spec).unwrap();
         let container = spec.task.unwrap().container.unwrap();
         assert_eq!(spec.endpoint.unwrap().ports, [port(9090)]);

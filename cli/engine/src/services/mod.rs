@@ -248,7 +248,7 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Vec<String>> {
         let present = spec.clone();
-        self.apply(edit, spec).await?;
+        let missing = self.apply(edit, spec).await?;
         if let Some(service_spec::Mode::Replicated(mode)) = &mut spec.mode
             && spec.autoscale.is_none()
             && !edit.scales()
@@ -269,7 +269,7 @@ impl Swarm {
         } else if pinning.with_auth {
             warning = self.send_credentials(task, &registries()?).await?;
         }
-        Ok(turned_round.into_iter().chain(unbalanced).chain(warning).collect())
+        Ok(missing.into_iter().chain(turned_round).chain(unbalanced).chain(warning).collect())
     }
 
     /// Changes a service's specification; what somebody else changed meanwhile is read again, and edited again.
