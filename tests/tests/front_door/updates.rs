@@ -225,6 +225,9 @@ fn a_service_is_reached_on_a_network_until_its_last_task_has_left_that() {
     swarm::wait_running(node, "web", 2);
     node.skep(&["run", "-d", "--name", "client", "--network", "old", "busybox", "sleep", "100000"]).ok();
     node.skep(&["service", "update", "--network-rm", "old", "web"]).ok();
+    node.skep(&["service", "create", "-d", "--name", "bare", "--replicas", "0", "--network", "host", "nginx"]).ok();
+    node.skep(&["service", "update", "-d", "--network-rm", "host", "bare"]).ok();
+    assert!(!node.skep(&["service", "inspect", "-f", "{{json .Spec.TaskTemplate}}", "bare"]).ok().contains("\"host\""));
     for address in ["http://web/host", "http://www/host"] {
         node.skep(&["exec", "client", "timeout", "10", "wget", "-q", "-O", "-", address]).ok();
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use skep_cluster::api::{
     BlobReference, ContainerSpec, GetNetworkRequest, PortConfig, ServiceSpec, TaskSpec, service_spec,
 };
+use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_common::mount_point::same_place;
 use skep_common::names::capabilities;
 
@@ -116,9 +117,13 @@ impl Swarm {
         let mut edit = edit.clone();
         let mut missing = edit.missing(spec)?;
         for name in edit.networks.removed.clone() {
-            // The specification has ids; one that was never resolved has the name.
-            let found = self.client().get_network(GetNetworkRequest { r#ref: name.clone() }).await?;
-            let id = found.network.unwrap_or_default().id;
+            // The specification has ids, but for the networks that every node has by itself.
+            let id = if PREDEFINED_NETWORKS.contains(&name.as_str()) {
+                name.clone()
+            } else {
+                let found = self.client().get_network(GetNetworkRequest { r#ref: name.clone() }).await?;
+                found.network.unwrap_or_default().id
+            };
             if !spec.task.iter().flat_map(|task| &task.networks).any(|own| own.target == id || own.target == name) {
                 missing.push(format!("network {name}"));
             }
