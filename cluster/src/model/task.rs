@@ -389,6 +389,12 @@ impl Task {
         self.networks.iter().any(|network| network.network_id == *network_id)
     }
 
+    /// Whether the swarm has given it addresses, and the node has a load balancer on each of their networks.
+    pub(crate) fn finds_balancers_on(&self, node: &super::Node) -> bool {
+        let mut given = self.networks.iter().filter(|own| !own.address.is_empty()).peekable();
+        given.peek().is_some() && given.all(|own| node.attachments.iter().any(|it| it.network_id == own.network_id))
+    }
+
     /// When its present state was committed, in nanoseconds since the epoch (leader's clock).
     pub(crate) fn applied_at_ns(&self) -> i64 {
         if self.status.applied_at_ns == 0 { self.status.timestamp_ns } else { self.status.applied_at_ns }

@@ -85,7 +85,9 @@ impl Brain for Scheduler {
             let (bound, mut free): (Vec<&Task>, Vec<&Task>) =
                 tasks.into_iter().partition(|task| bound_to(view, service, task).is_some());
             for task in bound {
-                round.confirm(task, bound_to(view, service, task), &filter);
+                let other = round.other_with_balancers(service, task, &filter);
+                let node = other.as_ref().map(NodeId::as_str).or_else(|| bound_to(view, service, task));
+                round.confirm(task, node, &filter);
             }
             if claim == Claim::Succeeds {
                 kept.extend(round.put_off(&mut free, &filter));
@@ -181,6 +183,25 @@ impl<'a> Round<'a> {
         let filled: BTreeSet<u64> = filling.iter().map(|it| it.slot).collect();
         tasks.retain(|task| !waits(task) || !filled.contains(&task.slot));
         filling
+    }
+
+    /// Where a task goes that is to stay on a node for want of addresses, if it does not fit there or keeps failing: a node that is
+    /// on its networks already needs none either.
+    fn other_with_balancers(&self, service: Option<&Service>, task: &Task, filter: &Filter) -> Option<NodeId> {
+        let home = self.nodes.get(&task.preferred_node).filter(|_| task.node_id.is_empty())?;
+        let is_faulty = |info: &NodeInfo| info.is_faulty(&task.service_id, task.spec_version);
+        if service?.volume_node(task.slot).is_some() || filter.refuse(home).is_none() && !is_faulty(home) {
+            return None;
+        }
+        let mut all = self.demands.view.tasks_of_service(&task.service_id);
+        if all.any(|it| it.slot == task.slot && it.is_wanted() && it.is_leaving()) {
+            // A move is to that node or to none.
+            return None;
+        }
+        let fitting =
+            self.nodes.values().filter(|info| task.finds_balancers_on(&info.node) && filter.refuse(info).is_none());
+        let best = fitting.min_by_key(|info| (is_faulty(info), info.tasks_of(&task.service_id), info.tasks))?;
+        Some(best.node.id.clone())
     }
 
     /// A task of a global service, one that moves, or one with volumes has its node already; it only has to fit.

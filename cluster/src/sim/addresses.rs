@@ -191,3 +191,24 @@ fn a_place_that_still_has_its_address_takes_none_from_one_that_has_given_it_up()
     world.ticks(20);
     assert_eq!(world.images("db").get("new"), Some(&1));
 }
+
+/// Ten tasks on two nodes fill a subnet; then a third joins.
+fn full_on_two_nodes_of_three() -> World {
+    let mut world = World::new(2, 0);
+    add_tiny(&mut world, "small", "10.9.0.0/28");
+    world.add_service("s", on_network(replicated(10, "x"), "small")).unwrap();
+    world.ticks(6);
+    world.add_node("node2");
+    world
+}
+
+#[test]
+fn on_a_full_subnet_a_task_leaves_the_node_where_it_keeps_failing() {
+    let mut world = full_on_two_nodes_of_three();
+    world.machines["node0"].set_fate("x", Fate::FailsToStart);
+    let task = world.up("s").into_iter().find(|task| task.node_id == *"node0").unwrap();
+    let failed = task.advanced(TaskState::Failed, "failed", world.now_ns()).unwrap();
+    world.commit(vec![update(failed)]);
+    world.ticks(200);
+    assert_eq!(world.up("s").iter().filter(|task| task.node_id == *"node1").count(), 6);
+}
