@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** whatever else is given away, every node to which a task of the network may go still finds an address
 //! for its load balancer: without one, the task could never run there. Where that would cost a task the address of
-//! the one before it, it is sent to that one's node instead.
+//! the one before it, it is sent to that one's node instead, or to another that has its balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -6,8 +6,8 @@ use super::addresses::Spaces;
 use super::endpoints::Endpoints;
 use crate::brain::Decision;
 use crate::model::{
-    Attachment, Endpoint, NetworkAttachment, NetworkId, Node, PREDEFINED_NETWORKS, Place, ServiceId, Task, TaskState,
-    constraints,
+    Attachment, Endpoint, NetworkAttachment, NetworkId, Node, PREDEFINED_NETWORKS, Place, Resources, ServiceId, Task,
+    TaskState, constraints,
 };
 use crate::store::{View, update};
 
@@ -46,7 +46,7 @@ pub(super) fn allocate(
         let changed = match outcome {
             Ok((networks, endpoint)) => {
                 let pending = task.advanced(TaskState::Pending, "pending task scheduling", now_ns);
-                let preferred_node = follows.map_or(&task.preferred_node, |(_, node)| &node.id).clone();
+                let preferred_node = follows.map_or(&task.preferred_node, |(before, _)| &before.node_id).clone();
                 pending.map(|pending| Task { networks, endpoint, preferred_node, ..pending })
             }
             Err(reason) if task.status.err == reason => None,
@@ -98,14 +98,26 @@ fn has_ended(task: &Task) -> bool {
 }
 
 /// The node of the task `before`, if `task` may follow it there: it then needs no more addresses than that one has given up.
+/// Else another that has its balancers, as the scheduler will look for one when it refuses the first.
 fn home<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
     let node = view.node_of(before).filter(|_| has_ended(before) && !before.has_completed())?;
     let of_volumes = view.services().get(&task.service_id)?.volume_node(task.slot);
-    let is_admitted = constraints::accepted(&task.spec.placement.constraints).iter().all(|rule| rule.matches(node));
-    (node.may_take_tasks() && is_admitted && of_volumes.is_none_or(|id| id == node.id.as_str())).then_some(node)
+    let rules = constraints::accepted(&task.spec.placement.constraints);
+    let takes = |node: &Node| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
+    if takes(node) && of_volumes.is_none_or(|id| id == node.id.as_str()) {
+        return Some(node);
+    }
+    // One for which those have no room would hold the address that the balancer of a further node needs.
+    let needs_room = task.spec.resources.reservations != Resources::default()
+        || task.spec.placement.max_replicas_per_node > 0
+        || task.host_ports().next().is_some();
+    if needs_room || of_volumes.is_some() || !task.node_id.is_empty() {
+        return None;
+    }
+    view.nodes().values().map(|other| &**other).find(|other| before.finds_balancers_on(other) && takes(other))
 }
 
-/// All its addresses, or none. `follows` is the task before it, if it goes to that one's node.
+/// All its addresses, or none. `follows` is the task before it, and the node that is its [`home`].
 fn networks(
     task: &Task,
     follows: Option<(&Task, &Node)>,

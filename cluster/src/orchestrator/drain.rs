@@ -20,6 +20,8 @@ const MAX_UNAVAILABLE_DEFAULT: u64 = 1;
 const HELD: &str = "stays on its drained node: it may not run twice, and with --max-unavailable 0 not be missing";
 const UNRELIEVED: &str =
     "stays on its drained node: those that were to follow it have failed; `service update --force` tries again";
+const CRAMPED: &str = "stays on its drained node: the next task has no address, and no more may be missing; free \
+                       addresses, or raise --max-unavailable";
 
 fn is_drained(node: &Node) -> bool {
     node.spec.availability == NodeAvailability::Drain
@@ -124,6 +126,15 @@ pub(super) fn leave(
         next.desired_state = TaskState::Running;
     }
     vec![create(next)]
+}
+
+/// Has the tasks that cannot leave say so, if their `successor` waits for addresses: on a node that is new to a network it takes
+/// two, and a task that stops gives up one.
+pub(super) fn tell_cramped(context: &Context<'_>, successor: &Task, older: &[&Task]) -> Option<Vec<StoreAction>> {
+    let waits = successor.state() == TaskState::New && !successor.status.err.is_empty();
+    let concerned = older.iter().filter(|task| (waits || task.waits_out == CRAMPED) && is_leaving(context, task));
+    let unit: Vec<_> = concerned.flat_map(|task| says(task, if waits { CRAMPED } else { "" })).collect();
+    (!unit.is_empty()).then_some(unit)
 }
 
 /// Has a task that runs say why it is still where it is, or nothing.

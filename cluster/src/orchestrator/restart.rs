@@ -143,6 +143,9 @@ pub(super) fn step(
     if has_no_place && older.iter().any(|t| drain::is_leaving(context, t)) && budget.stop_one() {
         return stop(older);
     }
+    if let Some(unit) = drain::tell_cramped(context, newest, older) {
+        return unit;
+    }
     if has_no_place && !older.is_empty() && older.iter().all(|task| may_stay(context, service, task, newest)) {
         return stop(&[newest]);
     }

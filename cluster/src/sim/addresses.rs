@@ -3,7 +3,7 @@
 use super::*;
 use crate::allocator::Allocator;
 use crate::brain::Brain;
-use crate::model::{Cluster, IpamConfig, Network, TaskState, UpdateConfig, UpdateOrder};
+use crate::model::{Cluster, IpamConfig, Network, NodeAvailability, TaskState, UpdateConfig, UpdateOrder};
 use crate::orchestrator::{Orchestrator, Reaper};
 use crate::store::update;
 use crate::surroundings::Chance;
@@ -211,4 +211,28 @@ fn on_a_full_subnet_a_task_leaves_the_node_where_it_keeps_failing() {
     world.commit(vec![update(failed)]);
     world.ticks(200);
     assert_eq!(world.up("s").iter().filter(|task| task.node_id == *"node1").count(), 6);
+}
+
+#[test]
+fn a_drained_node_is_left_for_another_that_is_on_the_full_subnet() {
+    let mut world = full_on_two_nodes_of_three();
+    world.set_availability("node0", NodeAvailability::Drain).unwrap();
+    for _ in 0..80 {
+        world.tick();
+        assert!(world.up("s").len() >= 9);
+    }
+    assert_eq!(world.up("s").iter().filter(|task| task.node_id != *"node0").count(), 10);
+}
+
+#[test]
+fn the_only_node_of_a_full_subnet_is_left_once_two_tasks_may_be_missing() {
+    let mut world = full_with_a_new_node(1);
+    world.add_node("node2");
+    world.set_availability("node0", NodeAvailability::Drain).unwrap();
+    world.ticks(20);
+    assert_eq!(world.up("s").len(), 2);
+    assert!(world.up("s").iter().any(|task| task.waits_out.contains("raise --max-unavailable")));
+    world.update_service("s", |spec| spec.update.as_mut().unwrap().max_unavailable = Some(2)).unwrap();
+    world.ticks(40);
+    assert_eq!(world.up("s").iter().filter(|task| task.node_id != *"node0").count(), 3);
 }
