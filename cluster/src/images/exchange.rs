@@ -146,7 +146,7 @@ async fn rest(clock: &Arc<dyn Clock>, session: &mut watch::Receiver<Option<Sessi
 async fn listen(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
     let mut is_told = false;
     loop {
-        match TcpListener::bind(addr).await {
+        match wire::listen(addr).await {
             Ok(listener) => return listener,
             Err(error) => {
                 if !std::mem::replace(&mut is_told, true) {
@@ -268,6 +268,13 @@ mod tests {
         drop(taken);
         clock.advance(LOOK);
         assert_eq!(listening.await.local_addr().unwrap(), addr);
+    }
+
+    #[tokio::test]
+    async fn packets_with_images_fit_through_tunnels() {
+        let listener = listen("127.0.0.1:0".parse().unwrap(), &HandClock::at(1)).await;
+        let caller = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        assert!(socket2::SockRef::from(&caller).tcp_mss().unwrap() <= 1220);
     }
 
     #[test]

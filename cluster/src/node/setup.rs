@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use skep_common::ErrorKind;
-use socket2::SockRef;
 use tokio::net::TcpListener;
 
 use super::bootstrap;
@@ -17,10 +16,6 @@ use crate::api::{InitRequest, JoinRequest};
 use crate::ca::{self, Application, CaError, Issued, JoinToken, NodeKey};
 use crate::model::{NodeRole, is_data_path};
 use crate::wire::{self, Caller, WireError};
-
-/// Octets in a TCP segment to or from a manager: what fits into 1,280, the least MTU of IPv6. Where a tunnel drops larger packets
-/// without a word, a node would register again and again, count as ready, and never hear of its tasks.
-const SEGMENT_MAX: u32 = 1220;
 
 /// Addresses of a node, in the form in which they are kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -215,11 +210,7 @@ fn host(addr: &str) -> String {
 /// If the address is none, or cannot be listened on.
 pub(super) async fn bind(listen: &str) -> Result<TcpListener, NodeError> {
     let addr = wire::parse_address(listen, DEFAULT_PORT)?;
-    let listener =
-        TcpListener::bind(addr).await.map_err(|source| NodeError::Wire(WireError::Listen { addr, source }))?;
-    // Callers are told as they connect, so it holds both ways. Most networks do without it.
-    let _ = SockRef::from(&listener).set_tcp_mss(SEGMENT_MAX);
-    Ok(listener)
+    wire::listen(addr).await.map_err(|source| NodeError::Wire(WireError::Listen { addr, source }))
 }
 
 /// Makes the node's directory with what `write` puts there.
@@ -246,7 +237,7 @@ mod tests {
         let listener = bind("127.0.0.1:0").await.unwrap();
         let caller = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         for end in [caller, listener.accept().await.unwrap().0] {
-            assert!(SockRef::from(&end).tcp_mss().unwrap() <= SEGMENT_MAX);
+            assert!(socket2::SockRef::from(&end).tcp_mss().unwrap() <= 1220);
         }
     }
 

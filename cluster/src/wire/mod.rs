@@ -23,7 +23,7 @@ pub(crate) use managers::Managers;
 pub(crate) use peers::{Lane, channel_to_node, is_answered};
 pub use peers::{Peers, channel_with};
 pub(crate) use places::Places;
-pub(crate) use server::{Line, Peer, serve};
+pub(crate) use server::{Line, Peer, listen, serve};
 pub use tls::{Credentials, Tls, pinned_client};
 pub(crate) use tls::{bootstrap_client, is_signed_by, outside_client, verify};
 

@@ -13,6 +13,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use rustls_pki_types::CertificateDer;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -41,6 +42,9 @@ const ANONYMOUS_MAX: usize = 512;
 /// Requests under way on one connection. A manager passes on the sessions of all nodes that it serves, three streams for each.
 const STREAMS_MAX: u32 = 8192;
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
+/// Octets in a TCP segment between nodes: what fits into 1,280, the least MTU of IPv6. Where a tunnel drops larger packets without
+/// a word, a node would count as ready and never hear of its tasks, or wait in vain for their images.
+const SEGMENT_MAX: u32 = 1220;
 /// What requests under way get to end when the server stops; then their connections are cut.
 const DRAIN: Duration = Duration::from_millis(500);
 
@@ -159,6 +163,17 @@ impl AsyncWrite for Connection {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
+}
+
+/// Opens a port for other nodes.
+///
+/// # Errors
+/// If the address cannot be listened on.
+pub(crate) async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(addr).await?;
+    // Callers are told as they connect, so it holds both ways. Most networks do without it.
+    let _ = SockRef::from(&listener).set_tcp_mss(SEGMENT_MAX);
+    Ok(listener)
 }
 
 /// Serves `service` on `listener` until `stop`. Every request carries a [`Peer`] in its extensions.
