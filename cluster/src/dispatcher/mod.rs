@@ -400,8 +400,12 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             return Err(Status::invalid_argument(format!("data path address {addr:?} is not a node's IPv4 address")));
         }
         let store = self.shared.store.as_ref();
-        if !store.view().nodes().contains_key(&caller.node_id) {
+        let Some(known) = store.view().nodes().get(&caller.node_id).cloned() else {
             return Err(Status::not_found(crate::error::was_removed(&caller.node_id)));
+        };
+        // Each step to another root has it register again, and waits for that.
+        if request.authority.is_some() && request.authority != known.authority {
+            self.shared.sessions.forgive(&caller.node_id);
         }
         if let Some(other) = self.shared.other_at(&request.data_path_addr, &caller.node_id) {
             return Err(Status::already_exists(format!(

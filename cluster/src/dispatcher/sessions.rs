@@ -242,6 +242,11 @@ impl Sessions {
         })
     }
 
+    /// The node's registrations so far do not count against the next.
+    pub(super) fn forgive(&self, node: &NodeId) {
+        self.with(|nodes| nodes.entry(node.clone()).or_default().registrations.clear());
+    }
+
     /// The node's session, if `id` names it.
     ///
     /// # Errors

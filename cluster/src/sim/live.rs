@@ -463,6 +463,8 @@ async fn a_node_that_registers_without_end_is_slowed_down() {
         client.session(SessionRequest::default()).await.unwrap();
     }
     assert_eq!(client.session(SessionRequest::default()).await.unwrap_err().code(), Code::ResourceExhausted);
+    let authority = Some(NodeAuthority { signer: "next".into(), trusted: vec!["next".into()] });
+    client.session(SessionRequest { authority, ..SessionRequest::default() }).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
