@@ -183,6 +183,9 @@ impl Active {
             info.error = get(&self.address_trouble);
         }
         if info.error.is_empty() {
+            info.error = manager.as_ref().map(|manager| manager.address_trouble()).unwrap_or_default();
+        }
+        if info.error.is_empty() {
             info.error = self.session_trouble.borrow().clone().unwrap_or_default();
         }
         if let Some(manager) = manager {

@@ -67,6 +67,7 @@ pub(super) struct Manager {
     tasks: TaskTracker,
     parts: Parts,
     membership: watch::Sender<Membership>,
+    unannounced: watch::Receiver<String>,
 }
 
 /// Whether this manager takes part in raft.
@@ -123,10 +124,11 @@ impl Manager {
         }
         let membership = watch::Sender::new(Membership::Joining(String::new()));
         let known = initialized || !raft.is_pristine();
-        tasks.spawn(join_raft(raft.clone(), parts.clone(), known, membership.clone(), stop.clone()));
+        let (refusal, unannounced) = watch::channel(String::new());
+        tasks.spawn(join_raft(raft.clone(), parts.clone(), known, membership.clone(), refusal, stop.clone()));
         tasks.spawn(lock::keep(raft.clone(), parts.clone(), membership.subscribe(), stop.clone()));
         tasks.spawn(lead(raft.clone(), parts.clone(), first, leading_sender, stop.clone()));
-        Ok(Arc::new(Self { raft, gate, stop, tasks, parts, membership }))
+        Ok(Arc::new(Self { raft, gate, stop, tasks, parts, membership, unannounced }))
     }
 
     /// Serves the port.
@@ -153,6 +155,11 @@ impl Manager {
     /// Whether it takes part yet.
     pub(super) fn membership(&self) -> watch::Receiver<Membership> {
         self.membership.subscribe()
+    }
+
+    /// Why the others do not take its new address, as from a copy of a machine; "" for nothing.
+    pub(super) fn address_trouble(&self) -> String {
+        self.unannounced.borrow().clone()
     }
 
     /// Asks the leader again where it does not name this member as the node's: what raft itself has on disk here may be
@@ -185,6 +192,7 @@ async fn join_raft(
     parts: Parts,
     known: bool,
     membership: watch::Sender<Membership>,
+    refusal: watch::Sender<String>,
     stop: CancellationToken,
 ) {
     let votes = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.voter);
@@ -194,7 +202,8 @@ async fn join_raft(
     loop {
         if votes() {
             membership.send_replace(Membership::Member);
-            announce(&raft, &parts, &stop).await;
+            announce(&raft, &parts, &refusal, &stop).await;
+            refusal.send_replace(String::new());
             return tell_trouble(&raft, &parts, &stop).await;
         }
         let patient = clock.instant().saturating_duration_since(begun) < patience;
@@ -218,7 +227,7 @@ async fn join_raft(
 }
 
 /// Tells the others where this member is now, if it has moved while it was away.
-async fn announce(raft: &Arc<RaftNode>, parts: &Parts, stop: &CancellationToken) {
+async fn announce(raft: &Arc<RaftNode>, parts: &Parts, refusal: &watch::Sender<String>, stop: &CancellationToken) {
     let addr = &parts.state.advertise_addr;
     let is_known = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.addr == *addr);
     while !is_known() {
@@ -232,6 +241,7 @@ async fn announce(raft: &Arc<RaftNode>, parts: &Parts, stop: &CancellationToken)
             Ok(()) => tracing::info!(addr, "the managers know this one's new address"),
             Err(reason) => {
                 tracing::warn!(addr, reason, "the managers do not know this one's new address yet");
+                refusal.send_replace(format!("the managers do not know this one at {addr}: {reason}"));
                 parts.managers.failed();
             }
         }

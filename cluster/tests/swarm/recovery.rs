@@ -7,7 +7,7 @@ use skep_cluster::api::{
 use skep_cluster::backup;
 use skep_cluster::node::is_joined;
 
-use crate::lab::{TestNode, eventually, is_ready, service, swarm};
+use crate::lab::{TestNode, eventually, files, is_ready, service, swarm};
 
 /// The same machine on another network.
 fn elsewhere(node: &TestNode) -> String {
@@ -204,4 +204,21 @@ async fn a_worker_comes_back_by_the_address_at_which_it_has_joined() {
     let knows = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
     eventually("a new session", || async { knows().await?.contains(&manager.addr).then_some(()) }).await;
     forwarding.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_a_manager_says_why_it_is_refused() {
+    let (mut nodes, mut copy) = (swarm(&["one", "two"]).await, TestNode::start("copy"));
+    copy.stop().await.unwrap();
+    nodes[1].stop().await.unwrap();
+    for file in files(&nodes[1].root().join("swarm")) {
+        let target = copy.root().join(file.strip_prefix(nodes[1].root()).unwrap());
+        std::fs::create_dir_all(target.parent().unwrap()).unwrap();
+        std::fs::copy(file, target).unwrap();
+    }
+    change_files(&copy, |text| text.replace(&nodes[1].addr, &copy.addr));
+    nodes[1].run();
+    eventually("the original", || async { nodes[1].nodes().await.ok() }).await;
+    copy.run();
+    eventually("the reason", || async { copy.info().await.error.contains("is a copy").then_some(()) }).await;
 }
