@@ -181,11 +181,11 @@ impl Inner {
             Leader::Here(routes) => self.answer(routes, request, call).await,
             Leader::There(addr, _) => {
                 request.headers_mut().insert(CALLER, call.header()?);
-                // Nodes ask again the moment that a leader dies, when it still counts as heard.
-                let tried = (call.path == OPEN_TUNNEL).then_some(addr.as_str());
-                self.pass_on(request, &addr, deadline)
-                    .await
-                    .map_err(|error| error.into_status(self.why_no_leader(tried)))
+                let answer = self.pass_on(request, &addr, deadline).await;
+                answer.map_err(|error| match call.path == OPEN_TUNNEL {
+                    true => error.into_status(self.why_no_leader(Some(addr.as_str()))),
+                    false => error.into_status(self.why_no_session(&addr)),
+                })
             }
         }
     }
@@ -300,6 +300,12 @@ impl Inner {
     /// Nobody is advised to recover a swarm that only has a port closed.
     fn why_no_leader(&self, tried: Option<&str>) -> Error {
         self.raft.closed_port(tried).map_or_else(no_leader, |words| Error::new(ErrorKind::NoQuorum, words))
+    }
+
+    /// The same for nodes. They ask again the moment that a leader dies, when it still counts as heard.
+    fn why_no_session(&self, tried: &str) -> Error {
+        let words = self.raft.closed_or_gone(tried);
+        words.map_or_else(|| self.why_no_leader(None), |words| Error::new(ErrorKind::NoQuorum, words))
     }
 
     /// Returns at `deadline` or later, when nothing is answered by `channel`: a leader that answers may take its time. Where no

@@ -19,6 +19,13 @@ impl RaftNode {
         self.has_called(member, self.settings.timing.leader_silence()) && !self.is_reachable(member)
     }
 
+    /// Why the leader at `tried` was not reached at the first attempt, if one was heard of a moment ago.
+    pub(crate) fn closed_or_gone(&self, tried: &str) -> Option<String> {
+        let own = &self.settings.addr;
+        (self.elections.contact.silence() <= self.settings.timing.leader_silence())
+            .then(|| format!("The manager at {own} cannot connect to the leader at {tried}. If this goes on: {REMEDY}"))
+    }
+
     /// Why a request finds no leader, if it is not that managers are gone. It could not be passed on to the address `tried`.
     pub(crate) fn closed_port(&self, tried: Option<&str>) -> Option<String> {
         let (contact, timing, own) = (&self.elections.contact, self.settings.timing, &self.settings.addr);

@@ -8,7 +8,8 @@ use super::Swarm;
 use super::clients::Socket;
 use super::network::Running;
 use crate::api::control_client::ControlClient;
-use crate::api::{ListNodesRequest, Node};
+use crate::api::dispatcher_client::DispatcherClient;
+use crate::api::{ListNodesRequest, Node, SessionRequest};
 use crate::store::Store;
 
 impl Swarm {
@@ -60,6 +61,9 @@ async fn who_alone_cannot_call_the_leader_says_so_in_time_and_deposes_nobody() {
     let words: Vec<String> = answers.into_iter().map(Result::unwrap_err).collect();
     assert!(words.iter().any(|words| words.contains("cannot connect to it at 10.0.0.1:2377. Open")), "{words:?}");
     assert_eq!(swarm.term(0), term);
+    let socket = Socket { running: swarm.manager(1), caller: swarm.machines[1].caller.clone() };
+    let refused = DispatcherClient::new(socket).session(SessionRequest::default()).await.unwrap_err();
+    assert!(refused.message().contains("cannot connect to the leader at 10.0.0.1:2377"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
