@@ -7,6 +7,7 @@
 //! RUN_ROOT/net/sandboxes/<id>.json   what each container asked for and got
 //! RUN_ROOT/net/known.json        what one list has read of them, for the next
 //! RUN_ROOT/net/node.json         the node intent applied last; node.amended: the endpoints that have changed since
+//! RUN_ROOT/net/outcomes.json     what has become of each of the swarm's networks, for who waits for one
 //! RUN_ROOT/net/forwarding        there once forwarding was switched on for containers; -ipv6: that of IPv6
 //! RUN_ROOT/net/unguarded         there once the kernel has refused rules for bridges
 //! RUN_ROOT/net/warned            there once somebody was told of what keeps containers' traffic back
@@ -93,6 +94,10 @@ impl NetPaths {
 
     pub(crate) fn node(&self) -> PathBuf {
         self.run_root.join("net/node.json")
+    }
+
+    pub(crate) fn outcomes(&self) -> PathBuf {
+        self.run_root.join("net/outcomes.json")
     }
 
     /// There once forwarding was switched on for containers.

@@ -374,6 +374,20 @@ impl Net {
         }
     }
 
+    /// Leaves word for other processes of the swarm's networks, by id: why one could not be made, `None` if it may be joined.
+    pub fn note_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
+        let path = self.paths.outcomes();
+        // No word is better than an outdated one.
+        if outcomes.is_empty() || files::store_news(&path, outcomes).is_err() {
+            std::fs::remove_file(path).ok();
+        }
+    }
+
+    /// What was given to [`Net::note_outcomes`] last. An agent of an earlier release leaves no word.
+    pub fn outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
+        skep_common::files::load(&self.paths.outcomes()).ok().flatten()
+    }
+
     /// Whether this process is an agent, which looks at everything every few seconds.
     pub(crate) fn is_looked_after(&self) -> bool {
         self.applied().is_some()
@@ -405,6 +419,7 @@ impl Net {
         let (_, ops) = self.look(&state, &mut Vigil::default(), &mut linux)?;
         apply::down(&mut linux, &ops)?;
         amended::remove(&self.paths.node())?;
+        self.note_outcomes(&BTreeMap::new());
         Names::default().write(&self.paths, &state, None)?;
         if let Some(bridge) = state.gateway_bridge().filter(|bridge| !state.in_use(bridge)).cloned() {
             state.networks.remove(&bridge.id);

@@ -457,6 +457,9 @@ fn a_network_leaves_an_identifier_that_somebody_else_has_on_a_node() {
     one.skep(&[&["service", "create", "-d", "--name", "web"][..], &place, &["nginx"]].concat()).ok();
     wait_running(one, "web", 1);
     assert_eq!(identifier(), "4099");
+    let chosen = "com.docker.network.driver.overlay.vxlanid_list=4097";
+    one.skep(&["network", "create", "-d", "overlay", "--attachable", "--opt", chosen, "fixed"]).ok();
+    two.skep(&["run", "--network", "fixed", "nginx", "true"]).fails_saying(125, &["identifier 4097 is taken"]);
     one.skep(&["service", "rm", "web"]).ok();
 }
 

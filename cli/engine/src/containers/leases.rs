@@ -32,6 +32,8 @@ use crate::networks::Meant;
 const ARRIVAL_PATIENCE: Duration = Duration::from_secs(30);
 /// After so long it is asked whether an encrypted one can come at all.
 const DOUBT: Duration = Duration::from_secs(1);
+/// So long the agent has to try again what has failed, or to say what has become of a network that it has begun.
+const OUTCOME_PATIENCE: Duration = Duration::from_secs(4);
 
 /// One address lent to one container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -232,13 +234,21 @@ async fn own_arrival(net: &Net, network: &str, settings: &str) -> Result<()> {
 
 async fn wait_for(net: &Net, network: &str, has_come: impl Fn() -> Result<bool>) -> Result<()> {
     let deadline = tokio::time::Instant::now() + ARRIVAL_PATIENCE;
-    while !has_come()? {
-        if tokio::time::Instant::now() > deadline {
-            return Ok(net.inspect_network(network).map(drop)?);
+    let mut begun = None;
+    loop {
+        // A network is on record before it is made, and also where that fails.
+        let (is_known, now) = (has_come()?, tokio::time::Instant::now());
+        let outcome = net.outcomes().map_or(Some(None), |mut all| all.remove(network));
+        let mut is_late = || now > *begun.get_or_insert(now) + OUTCOME_PATIENCE;
+        match outcome {
+            Some(None) if is_known => return Ok(()),
+            Some(Some(reason)) if is_late() => return Err(Error::new(ErrorKind::Unavailable, reason)),
+            None if is_known && is_late() => return Ok(()),
+            _ if now > deadline => return Ok(net.inspect_network(network).map(drop)?),
+            _ => {}
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    Ok(())
 }
 
 impl Lease {

@@ -22,7 +22,7 @@ mod tunnel;
 mod turns;
 mod watch;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,6 +55,7 @@ use crate::advertised::Told;
 use crate::docker::swarm::Advertised;
 use crate::error::chain_of;
 use crate::host::{hostname, load_balancer, memory_bytes};
+use crate::networks::VXLAN_OPTION;
 use turns::Turns;
 
 /// So many named devices are told of a machine, for every manager keeps them: more than any has.
@@ -166,6 +167,16 @@ impl Networks {
             repaired: false,
         };
         lacking.into_iter().map(finding).collect()
+    }
+
+    /// For each of these, why no single container is to join it. One that the managers give another identifier mends itself.
+    fn outcomes(&self, wanted: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
+        let outcome = |network: &AssignedNetwork| {
+            let mends = self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
+            let reason = self.refused.get(&network.id).or(self.failed.get(&network.id));
+            (network.id.to_string(), reason.filter(|_| !mends).cloned())
+        };
+        wanted.iter().map(outcome).collect()
     }
 
     /// Notes which networks are lacking, and why the data plane as a whole could not be made, if it could not. What was
@@ -387,9 +398,13 @@ impl Executor for NodeExecutor {
     async fn configure_network(&self, network: &NodeNetwork) -> Result<Configured, ExecutorError> {
         let (machine, network) = (Arc::clone(&self.machine), network.clone());
         blocking(move || {
-            let result = machine.making(|| network::configure(&machine, &network));
-            machine.networks().note(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
-            result
+            machine.making(|| {
+                let result = network::configure(&machine, &network);
+                machine.networks().note(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
+                let outcomes = machine.networks().outcomes(&network.tables.networks);
+                machine.runtime.net().note_outcomes(&outcomes);
+                result
+            })
         })
         .await
     }
