@@ -400,13 +400,11 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             return Err(Status::invalid_argument(format!("data path address {addr:?} is not a node's IPv4 address")));
         }
         let store = self.shared.store.as_ref();
-        let Some(known) = store.view().nodes().get(&caller.node_id).cloned() else {
+        if !store.view().nodes().contains_key(&caller.node_id) {
             return Err(Status::not_found(crate::error::was_removed(&caller.node_id)));
-        };
-        // Each step to another root has it register again, and waits for that.
-        if request.authority.is_some() && request.authority != known.authority {
-            self.shared.sessions.forgive(&caller.node_id);
         }
+        let cluster_version = store.view().cluster().map_or(0, |cluster| cluster.meta.version);
+        self.shared.sessions.count_since(&caller.node_id, cluster_version);
         if let Some(other) = self.shared.other_at(&request.data_path_addr, &caller.node_id) {
             return Err(Status::already_exists(format!(
                 "address {} is that of node {} ({}), and packets for one of the two would reach the other: join with another \

@@ -97,6 +97,8 @@ struct Entry {
     /// It said that it stops to start again.
     returns: bool,
     registrations: VecDeque<Instant>,
+    /// Under which those were made.
+    cluster_version: u64,
 }
 
 impl Entry {
@@ -242,9 +244,15 @@ impl Sessions {
         })
     }
 
-    /// The node's registrations so far do not count against the next.
-    pub(super) fn forgive(&self, node: &NodeId) {
-        self.with(|nodes| nodes.entry(node.clone()).or_default().registrations.clear());
+    /// The node's registrations before this version of the cluster object do not count against the next: each step to another root
+    /// has it register again, and waits for that.
+    pub(super) fn count_since(&self, node: &NodeId, cluster_version: u64) {
+        self.with(|nodes| {
+            let entry = nodes.entry(node.clone()).or_default();
+            if std::mem::replace(&mut entry.cluster_version, cluster_version) != cluster_version {
+                entry.registrations.clear();
+            }
+        });
     }
 
     /// The node's session, if `id` names it.

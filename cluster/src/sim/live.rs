@@ -464,7 +464,12 @@ async fn a_node_that_registers_without_end_is_slowed_down() {
     }
     assert_eq!(client.session(SessionRequest::default()).await.unwrap_err().code(), Code::ResourceExhausted);
     let authority = Some(NodeAuthority { signer: "next".into(), trusted: vec!["next".into()] });
-    client.session(SessionRequest { authority, ..SessionRequest::default() }).await.unwrap();
+    let renewed = SessionRequest { authority, ..SessionRequest::default() };
+    assert_eq!(client.session(renewed.clone()).await.unwrap_err().code(), Code::ResourceExhausted);
+    let mut cluster = Cluster::clone(swarm.store.view().cluster().unwrap());
+    cluster.root_ca.get_or_insert_default().cert_digest = "next".into();
+    swarm.store.propose(vec![update(cluster)]).await.unwrap();
+    client.session(renewed).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
