@@ -1,8 +1,8 @@
 //! `create`: from what a user asks to a container on disk.
 //!
 //! Order, so that a kill at any point leaves something the next command sweeps: directory and
-//! lock → name → volumes → state.json → config.json. A directory without config.json whose lock
-//! is free is half made.
+//! lock → name → new-volumes.json → volumes → state.json → config.json. A directory without
+//! config.json whose lock is free is half made.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -130,13 +130,18 @@ impl Runtime {
             true => Some(self.volumes().lock()?),
             false => None,
         };
-        let mut anonymous = Vec::new();
+        let anonymous: Vec<String> = points.iter_mut().filter_map(name_volume).collect();
+        let note = self.paths(&record.id).new_volumes();
+        if !anonymous.is_empty() {
+            files::store_for_now(&note, &anonymous)?;
+        }
         let outcome = points
             .iter_mut()
-            .try_for_each(|point| self.provide(point, image, &mut anonymous))
+            .try_for_each(|point| self.provide(point, image))
             .and_then(|()| self.enter(ContainerRecord { mounts: points, ..record }, starts));
-        if outcome.is_err() {
-            anonymous.iter().for_each(|name| self.volumes().discard(name));
+        if outcome.is_ok() && !anonymous.is_empty() {
+            // Beside a record it counts for nothing.
+            files::remove_file(&note).ok();
         }
         outcome
     }
@@ -221,15 +226,10 @@ impl Runtime {
         }
     }
 
-    /// Makes what a mount comes from: the volume, or the host's directory. Volumes with names made
-    /// up here go to `anonymous`.
-    fn provide(&self, point: &mut MountPoint, image: &Image, anonymous: &mut Vec<String>) -> Result<()> {
+    /// Makes what a mount comes from: the volume, or the host's directory.
+    fn provide(&self, point: &mut MountPoint, image: &Image) -> Result<()> {
         match &mut point.kind {
             MountType::Volume { name, no_copy, labels, options, subpath } => {
-                if name.is_empty() {
-                    *name = skep_common::names::random_id();
-                    anonymous.push(name.clone());
-                }
                 let (volume, made) = self.volumes().ensure(name, labels, options, point.anonymous)?;
                 if *no_copy || Source::of(&volume.options)?.is_some() {
                     return Ok(());
@@ -253,6 +253,17 @@ impl Runtime {
             MountType::Image { .. } | MountType::Tmpfs { .. } => {}
         }
         Ok(())
+    }
+}
+
+/// Makes up a name for a volume that has none, and returns it.
+fn name_volume(point: &mut MountPoint) -> Option<String> {
+    match &mut point.kind {
+        MountType::Volume { name, .. } if name.is_empty() => {
+            *name = skep_common::names::random_id();
+            Some(name.clone())
+        }
+        _ => None,
     }
 }
 

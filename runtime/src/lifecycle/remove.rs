@@ -121,6 +121,12 @@ impl Runtime {
     /// Removes a container's files; what a killed predecessor began is carried on as it was meant.
     pub(crate) fn delete_files(&self, id: &str, volumes: bool) -> Result<()> {
         let paths = self.paths(id);
+        if paths.record().exists() {
+            // Before the record goes: who carries on would take the container for half made, and its volumes for unused.
+            files::remove_file(&paths.new_volumes())?;
+        } else if let Ok(Some(names)) = files::load::<Vec<String>>(&paths.new_volumes()) {
+            names.iter().for_each(|name| self.volumes().discard(name));
+        }
         let volumes = volumes && paths.record().exists() || paths.removing(true).exists();
         let removing = paths.removing(volumes);
         match fs::rename(paths.record(), &removing) {

@@ -178,6 +178,11 @@ impl ContainerPaths {
         self.directory.join(if volumes { "removing-volumes.json" } else { "removing.json" })
     }
 
+    /// The names of its anonymous volumes, from before they are made until config.json has them.
+    pub(crate) fn new_volumes(&self) -> PathBuf {
+        self.directory.join("new-volumes.json")
+    }
+
     pub(crate) fn state(&self) -> PathBuf {
         self.directory.join("state.json")
     }

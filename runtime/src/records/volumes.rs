@@ -332,9 +332,9 @@ impl Volumes {
         self.get(name)
     }
 
-    /// Takes back a volume that nobody knows of yet. The caller holds the lock.
+    /// Takes back a volume that was made for a container that never came to be, unless another has it.
     pub(crate) fn discard(&self, name: &str) {
-        if let Err(error) = self.delete(name) {
+        if let Err(error) = self.remove(name, true) {
             tracing::warn!(volume = name, %error, "volume left behind");
         }
     }

@@ -91,6 +91,7 @@ fn a_command_may_be_killed_before_each_of_its_steps() {
         scope.spawn(|| {
             let node = lab.node(3);
             walk(node, &[], &create);
+            assert_eq!(node.skep(&["volume", "ls", "-q"]).ok(), "");
             walk(node, &run, &["exec", NAME, "true"]);
             walk(node, &run, &["stop", "-t", "0", NAME]);
             walk(node, &run, &["rm", "-f", "-v", NAME]);
