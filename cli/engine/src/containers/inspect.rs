@@ -174,9 +174,14 @@ pub(crate) fn or_null(items: &[String]) -> Option<Vec<String>> {
     (!items.is_empty()).then(|| items.to_vec())
 }
 
+fn host_mounts(config: &ContainerConfig) -> HostConfig {
+    let shown = if config.labels.contains_key(TASK_LABEL) { mounts::shown_of_task } else { mounts::shown };
+    shown(&config.mounts)
+}
+
 fn config_of(record: &ContainerRecord) -> Config {
     let (config, resolved) = (&record.config, &record.resolved);
-    let volumes = set(record.mounts.iter().filter(|point| point.anonymous).map(|point| &point.target));
+    let volumes = set(&mounts::shown_as_volumes(&record.mounts, &host_mounts(config)));
     Config {
         hostname: config.hostname.clone().unwrap_or_else(|| short_id(&record.id).to_owned()),
         domainname: config.domainname.clone().unwrap_or_default(),
@@ -245,7 +250,6 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
     let guarded = |paths: Vec<String>, asked: &Option<Vec<String>>| {
         Some(Some(paths).filter(|_| !config.privileged || asked.is_some()))
     };
-    let shown = if config.labels.contains_key(TASK_LABEL) { mounts::shown_of_task } else { mounts::shown };
     HostConfig {
         log_config: LogConfig { kind: config.log.driver.clone(), config: Some(config.log.options.clone()) },
         network_mode: network_mode(config),
@@ -280,7 +284,7 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
         runtime: Some("libcontainer".to_owned()),
         resources: resources(config, cgroup_parent),
         annotations: Some(config.annotations.clone()),
-        ..shown(&config.mounts)
+        ..host_mounts(config)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use skep_common::mount_point;
 use skep_common::names::check_volume_name;
-use skep_runtime::config::MountSpec as RuntimeMount;
+use skep_runtime::config::{MountPoint, MountSpec as RuntimeMount};
 
 use super::inspect::or_null;
 use crate::docker::create::{CreateRequest, HostConfig};
@@ -80,6 +80,13 @@ pub(super) fn shown_of_task(mounts: &[RuntimeMount]) -> HostConfig {
         to_docker(&MountSpec { tmpfs_size, tmpfs_mode, ..spec })
     };
     HostConfig { mounts: (!mounts.is_empty()).then(|| mounts.iter().map(one).collect()), ..shown(&[]) }
+}
+
+/// What is left for `Volumes`: the places of those without a name, but for what `host` has in `Mounts`.
+pub(super) fn shown_as_volumes(points: &[MountPoint], host: &HostConfig) -> Vec<String> {
+    let is_shown = |target: &str| host.mounts.iter().flatten().any(|it| mount_point::same_place(&it.target, target));
+    let left = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
+    left.map(|point| point.target.clone()).collect()
 }
 
 /// What `-v` says for a mount, where it can.
@@ -397,6 +404,13 @@ mod tests {
             {"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":4096,"Mode":448}}]}}"#;
         let mounts = read(body).unwrap();
         let host = shown_of_task(&mounts);
+        let points = ["/a", "/of-the-image"].map(|target| MountPoint {
+            kind: mounts[1].kind.clone(),
+            target: target.to_owned(),
+            read_only: false,
+            anonymous: true,
+        });
+        assert_eq!(shown_as_volumes(&points, &host), ["/of-the-image"]);
         assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
         assert_eq!(of_request(&CreateRequest { host_config: Some(host), ..CreateRequest::default() }).unwrap(), mounts);
     }
