@@ -5,6 +5,7 @@
 //! STATE_DIR/tables          api::WorkerState (protobuf)
 //! STATE_DIR/lease           until when it may run tasks that are the only ones, nanoseconds since the epoch (text)
 //! STATE_DIR/probe[.N]       for a moment, to see whether the disk has room for a container
+//! RUN_DIR/probe[.N]         the same for what a container has in memory
 //! ```
 //! The agent is the only writer. Files are replaced by rename, so a reader sees the old or the new one.
 
@@ -38,6 +39,7 @@ const PROBE_FILES: usize = 32;
 #[derive(Debug)]
 pub(super) struct Disk {
     root: PathBuf,
+    run_dir: PathBuf,
     queue: Arc<Queue>,
     writer: Option<JoinHandle<()>>,
 }
@@ -74,8 +76,8 @@ enum Content {
     Tables(Arc<NodeNetwork>),
     /// There is to be no file.
     Nothing,
-    /// Something that is removed at once.
-    Probe,
+    /// Something that is removed at once, and the same at this other path.
+    Probe(PathBuf),
 }
 
 impl Content {
@@ -107,7 +109,7 @@ impl Queue {
 
     /// Writes a file, and notes how the disk takes it.
     fn write(&self, path: &Path, content: Content) {
-        let is_probe = matches!(content, Content::Probe);
+        let is_probe = matches!(content, Content::Probe(_));
         self.lock().is_writing = true;
         let error = write(path, content).err().map(|error| chain(&error));
         if let Some(error) = error.as_ref().filter(|_| !is_probe) {
@@ -134,11 +136,11 @@ impl Queue {
 }
 
 impl Disk {
-    /// Opens or makes the directory.
+    /// Opens or makes the directory. `run_dir` is only probed.
     ///
     /// # Errors
     /// If the directory or the writing thread cannot be made.
-    pub(super) fn open(root: &Path) -> io::Result<Self> {
+    pub(super) fn open(root: &Path, run_dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(root.join("tasks"))?;
         let queue = Arc::new(Queue::default());
         let work = queue.clone();
@@ -151,7 +153,7 @@ impl Disk {
                 }
             }
         })?;
-        Ok(Self { root: root.to_owned(), queue, writer: Some(writer) })
+        Ok(Self { root: root.to_owned(), run_dir: run_dir.to_owned(), queue, writer: Some(writer) })
     }
 
     /// Why nothing could be written for some time. To be asked regularly: time counts from the question that first finds it,
@@ -159,7 +161,7 @@ impl Disk {
     pub(super) fn trouble(&self, now: Instant, timing: Timing) -> Option<String> {
         let mut state = self.queue.lock();
         if std::mem::take(&mut state.is_doubted) || state.refusal.is_some() {
-            state.files.insert(self.root.join("probe"), Content::Probe);
+            state.files.insert(self.root.join("probe"), Content::Probe(self.run_dir.join("probe")));
             self.queue.changed.notify_all();
         }
         let (reason, patience_ms) = match state.refusal.clone() {
@@ -278,21 +280,22 @@ fn write(path: &Path, content: Content) -> Result<(), FileError> {
         Content::Bytes(bytes) => replace(&bytes),
         Content::Task(bytes) => files::replace(path, &bytes, 0o600, Durability::Whole),
         Content::Tables(network) => replace(&WorkerState::from(network.tables.clone()).encode_to_vec()),
-        Content::Probe => {
-            let empty: Vec<PathBuf> = (0..PROBE_FILES).map(|number| path.with_extension(number.to_string())).collect();
-            let made =
-                empty.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
-            let made = made.and_then(|()| replace(&[0_u8].repeat(PROBE_BYTES)));
-            for file in empty {
-                std::fs::remove_file(file).ok();
-            }
-            made.and_then(|()| write(path, Content::Nothing))
-        }
+        Content::Probe(other) => probe(path).and_then(|()| probe(&other)),
         Content::Nothing => match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(FileError::context("remove", path)(source)),
             _ => Ok(()),
         },
     }
+}
+
+fn probe(path: &Path) -> Result<(), FileError> {
+    let empty: Vec<PathBuf> = (0..PROBE_FILES).map(|number| path.with_extension(number.to_string())).collect();
+    let made = empty.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
+    let made = made.and_then(|()| write(path, Content::Bytes([0_u8].repeat(PROBE_BYTES))));
+    for file in empty {
+        std::fs::remove_file(file).ok();
+    }
+    made.and_then(|()| write(path, Content::Nothing))
 }
 
 #[cfg(test)]
@@ -302,7 +305,7 @@ mod tests {
     #[test]
     fn tasks_come_back_and_torn_files_do_not() {
         let root = tempfile::tempdir().unwrap();
-        let disk = Disk::open(root.path()).unwrap();
+        let disk = Disk::open(root.path(), root.path()).unwrap();
         let task = Task { id: "a".into(), slot: 3, ..Task::default() };
         disk.put_task(&Task { slot: 2, ..task.clone() });
         disk.put_task(&task);
@@ -313,7 +316,7 @@ mod tests {
         drop(disk);
         std::fs::write(root.path().join("tasks/b"), b"\xff\xff").unwrap();
         std::fs::write(root.path().join("tasks/c"), b"").unwrap();
-        let disk = Disk::open(root.path()).unwrap();
+        let disk = Disk::open(root.path(), root.path()).unwrap();
         assert_eq!(disk.tasks().unwrap(), [task]);
         assert!(!root.path().join("tasks/b").exists());
         assert_eq!(disk.tables().unwrap().unwrap().data_path_port, 5);
@@ -327,7 +330,8 @@ mod tests {
     #[test]
     fn a_disk_that_refuses_or_hangs_is_told_of_until_it_works() {
         let directory = tempfile::tempdir().unwrap();
-        let disk = Disk { root: directory.path().join("blocked"), queue: Arc::default(), writer: None };
+        let run_dir = directory.path().to_owned();
+        let disk = Disk { root: directory.path().join("blocked"), run_dir, queue: Arc::default(), writer: None };
         let begun = Instant::now();
         let trouble = |seconds| disk.trouble(begun + Duration::from_secs(seconds), Timing::default());
         let work = || {
@@ -355,6 +359,15 @@ mod tests {
         work();
         assert!(trouble(90).unwrap().contains("probe.9"));
         assert_eq!(std::fs::read_dir(&disk.root).unwrap().count(), 1);
+        std::fs::remove_dir(disk.root.join("probe.9")).unwrap();
+        work();
+        // The disk is well, and the memory is not.
+        std::fs::create_dir(disk.run_dir.join("probe.7")).unwrap();
+        disk.doubt();
+        assert_eq!(trouble(95), None);
+        work();
+        assert_eq!(trouble(100), None);
+        assert!(trouble(110).unwrap().contains("probe.7"));
     }
 
     #[test]

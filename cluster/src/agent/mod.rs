@@ -102,6 +102,8 @@ pub(crate) struct AgentConfig {
     pub node_id: NodeId,
     /// A directory of its own (ROOT/swarm/worker), made if missing.
     pub state_dir: PathBuf,
+    /// A directory beside what containers have in memory (RUN_ROOT/swarm), in which it looks for room.
+    pub run_dir: PathBuf,
     /// The machine.
     pub executor: Arc<dyn Executor>,
     /// The way to the managers.

@@ -297,6 +297,9 @@ impl TaskManager {
     fn reach(&mut self, status: TaskStatus) {
         let state = status.state;
         tracing::info!(state = ?state, err = status.err, "task");
+        if self.state() < TaskState::Running && matches!(state, TaskState::Rejected | TaskState::Failed) {
+            self.shared.disk.doubt();
+        }
         self.retry = RETRY_MIN;
         self.task.status = status.clone();
         // The states before are cheap to go through again, and its container shows whether it was started.

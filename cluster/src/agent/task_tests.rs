@@ -37,7 +37,7 @@ impl Slow {
 fn alone(hands: &HandClock, state: &std::path::Path, until_ns: i64) -> (Arc<Shared>, Task) {
     let clock: Arc<dyn Clock> = Arc::new(hands.clone());
     let shared = Arc::new(Shared {
-        disk: Disk::open(state).unwrap(),
+        disk: Disk::open(state, state).unwrap(),
         lease: Lease::resumed(clock.clone(), Duration::from_secs(16), Some(until_ns)),
         reporter: Reporter::default(),
         carried: watch::channel(Carried::default()).1,

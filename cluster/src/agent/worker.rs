@@ -97,7 +97,7 @@ impl Worker {
     /// # Errors
     /// If the worker's directory cannot be used.
     pub(super) fn start(config: AgentConfig, stop: CancellationToken) -> io::Result<Self> {
-        let disk = Disk::open(&config.state_dir)?;
+        let disk = Disk::open(&config.state_dir, &config.run_dir)?;
         let tasks = disk.tasks()?;
         let tables = disk.tables()?;
         let (carried, carried_receiver) = watch::channel(Carried::default());

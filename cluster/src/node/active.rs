@@ -467,6 +467,7 @@ impl Active {
         let config = AgentConfig {
             node_id: state.node_id.into(),
             state_dir: self.files.worker_dir(),
+            run_dir: self.config.run_root.join("swarm"),
             executor: self.config.executor.clone(),
             managers: self.managers.clone(),
             data_path_addr: state.data_path_addr,

@@ -165,6 +165,7 @@ impl Swarm {
         let agent = Agent::new(AgentConfig {
             node_id: id.into(),
             state_dir: self.state.path().join(id),
+            run_dir: self.state.path().join(id),
             executor: Arc::new(self.machines[id].clone()),
             managers: Arc::new(Link { node_id: id.into(), addr: self.addr.subscribe() }),
             data_path_addr: format!("192.168.1.{}", id.trim_start_matches("node")),

@@ -287,6 +287,7 @@ async fn a_node_without_managers_stops_them_by_itself_also_after_its_agent_was_a
     let agent = Agent::new(AgentConfig {
         node_id: "alone".into(),
         state_dir: state.path().into(),
+        run_dir: state.path().into(),
         executor: Arc::new(machine.clone()),
         managers: Arc::new(Nowhere),
         data_path_addr: "192.168.1.1".into(),
