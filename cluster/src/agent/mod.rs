@@ -119,6 +119,8 @@ pub(crate) struct AgentConfig {
     pub authority: watch::Sender<NodeAuthority>,
     /// Says why the node has been without a session for some time, while it is.
     pub trouble: watch::Sender<Option<String>>,
+    /// Says why the node cannot write, as the leader is told; empty while it can.
+    pub disk_trouble: watch::Sender<String>,
     /// Time limits of calls to the managers.
     pub timing: Timing,
     /// Time and chance.

@@ -183,7 +183,9 @@ async fn next<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
 }
 
 fn disk_trouble(config: &AgentConfig, shared: &Shared) -> String {
-    shared.disk.trouble(config.surroundings.clock.instant(), config.timing).unwrap_or_default()
+    let trouble = shared.disk.trouble(config.surroundings.clock.instant(), config.timing).unwrap_or_default();
+    config.disk_trouble.send_replace(trouble.clone());
+    trouble
 }
 
 async fn heartbeat(

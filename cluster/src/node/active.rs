@@ -54,6 +54,8 @@ pub(super) struct Active {
     authority: watch::Sender<NodeAuthority>,
     /// Why the worker has been without a session for some time.
     session_trouble: watch::Sender<Option<String>>,
+    /// Why the worker cannot write.
+    disk_trouble: watch::Sender<String>,
     /// Why the node is not what its role asks for.
     error: Mutex<String>,
     /// Why it runs no tasks.
@@ -100,6 +102,7 @@ impl Active {
             session: watch::Sender::new(None),
             authority: watch::Sender::default(),
             session_trouble: watch::Sender::new(None),
+            disk_trouble: watch::Sender::default(),
             error: Mutex::default(),
             worker_error: Mutex::default(),
             address_trouble: Mutex::default(),
@@ -205,6 +208,9 @@ impl Active {
                 }
                 _ => info.error,
             };
+        }
+        if info.error.is_empty() {
+            info.error = crate::model::Node::message_of(&self.disk_trouble.borrow());
         }
         info
     }
@@ -474,6 +480,7 @@ impl Active {
             session: self.session.clone(),
             authority: self.authority.clone(),
             trouble: self.session_trouble.clone(),
+            disk_trouble: self.disk_trouble.clone(),
             drain: crate::agent::DRAIN_DEFAULT,
             timing: self.config.timing,
             surroundings: self.config.surroundings.clone(),

@@ -171,6 +171,7 @@ impl Swarm {
             data_path_addr: format!("192.168.1.{}", id.trim_start_matches("node")),
             session: watch::Sender::new(None),
             trouble: watch::Sender::new(None),
+            disk_trouble: watch::Sender::default(),
             authority: watch::Sender::default(),
             drain: Duration::from_millis(1),
             timing: Timing::default(),
