@@ -82,7 +82,10 @@ impl Net {
     /// [`Error::File`] when a directory cannot be made.
     pub fn open(paths: NetPaths) -> Result<Self> {
         for directory in [paths.networks(), paths.sandboxes(), paths.namespaces()] {
-            fs::create_dir_all(&directory).map_err(FileError::context("create directory", directory))?;
+            // On a frozen file system mkdir(2) waits, also for what is there.
+            if !directory.is_dir() {
+                fs::create_dir_all(&directory).map_err(FileError::context("create directory", directory))?;
+            }
         }
         let networks = NetworkStore::new(paths.networks());
         let uplink = uplink::is_network_closed().then(|| Uplink::new(&paths));

@@ -73,7 +73,13 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchContainer`], [`Error::LogNotReadable`].
     pub fn logs(&self, name_or_id: &str, options: LogOptions) -> Result<LogReader> {
-        let (record, _) = self.record(name_or_id)?;
+        let (record, _) = match self.record(name_or_id) {
+            // Its end cannot be put on record, and what it has said last is wanted most then.
+            Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
+                self.load(&self.resolve(name_or_id)?)?.ok_or_else(|| Error::NoSuchContainer(name_or_id.to_owned()))?
+            }
+            found => found?,
+        };
         let paths = self.paths(&record.id);
         let path = kept_at(&record.config.log, &paths).ok_or(Error::LogNotReadable)?;
         let watch = options.follow.then(|| Watch::for_follower(&paths.directory)).flatten();

@@ -10,6 +10,7 @@ use skep_tests::images::tutorial::busybox_program;
 use skep_tests::lab::Node;
 use skep_tests::program::tool;
 
+use crate::killed::traced;
 use crate::recovery::SmallDisk;
 
 #[test]
@@ -165,6 +166,12 @@ fn what_a_full_disk_refuses_is_done_when_there_is_room() {
         (listed.map(|words| node.skep(words).ok()), files)
     };
     let before = there();
+    // Who only looks asks for nothing that a read-only disk refuses, or a frozen one holds up.
+    let (finished, log) = traced(node, &["-e", "trace=%file"], &["info"]);
+    finished.ok();
+    for call in log.lines().filter(|call| call.contains(node.root.to_str().unwrap())) {
+        assert!(!["mkdir", "O_WRONLY", "O_RDWR"].iter().any(|word| call.contains(word)), "{call}");
+    }
     let steps: [&[&str]; 10] = [
         &["create", "--name", "new", "busybox", "true"],
         &["run", "--rm", "-v", "filled:/etc", "busybox", "true"],

@@ -86,7 +86,8 @@ impl FileLock {
     /// As [`FileLock::exclusive`].
     pub fn shared(path: &Path) -> Result<Self, FileError> {
         loop {
-            let lock = Self { file: open(path, true)? };
+            // Only for reading where it is there: the file system may be read-only or frozen.
+            let lock = Self { file: File::open(path).or_else(|_| open(path, true))? };
             lock.file.lock_shared().map_err(FileError::context("lock", path))?;
             if lock.is_at(path) {
                 return Ok(lock);
