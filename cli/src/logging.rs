@@ -1,5 +1,7 @@
 //! Where the libraries' log goes: the standard error, or the agent's file; and their traces, if somebody takes them.
 
+mod queue;
+
 use std::fs::File;
 use std::path::Path;
 
@@ -11,6 +13,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
+use self::queue::{LastLines, Queue};
 use crate::traces::Traces;
 
 /// The level of `-l` and `-D`, or else `default`.
@@ -23,24 +26,31 @@ pub(crate) fn level(asked: Option<&str>, debug: bool, default: &str) -> String {
     }
 }
 
-/// Starts logging, to `file` or to the standard error. `SKEP_LOG` refines the level, as `RUST_LOG` does elsewhere; what is traced
-/// does not depend on it.
-pub(crate) fn start(level: &str, file: Option<&Path>, traces: Option<Traces>) -> Result<()> {
+/// Starts logging to the standard error.
+pub(crate) fn start(level: &str) -> Result<()> {
+    start_with(level, BoxMakeWriter::new(std::io::stderr), None)
+}
+
+/// Starts an agent's log, to `file` or to the standard error, for which nobody waits until the result is dropped.
+pub(crate) fn start_aside(level: &str, file: Option<&Path>, traces: Option<Traces>) -> Result<LastLines> {
+    let queue = match file {
+        Some(path) => {
+            let log = File::options().create(true).append(true).open(path);
+            Queue::start(log.with_context(|| format!("cannot open the log {}", path.display()))?)
+        }
+        None => Queue::start(std::io::stderr()),
+    };
+    let queue = queue.context("cannot start the thread that writes the log")?;
+    start_with(level, BoxMakeWriter::new(queue.clone()), traces)?;
+    Ok(LastLines(queue))
+}
+
+/// `SKEP_LOG` refines the level, as `RUST_LOG` does elsewhere; what is traced does not depend on it.
+fn start_with(level: &str, writer: BoxMakeWriter, traces: Option<Traces>) -> Result<()> {
     let filter = match std::env::var("SKEP_LOG") {
         Ok(directives) => EnvFilter::try_new(directives).context("SKEP_LOG is not a log filter")?,
         Err(_) => EnvFilter::try_new(format!("{level},h2=warn,hyper=warn,tower=warn,rustls=warn,openraft=off"))
             .with_context(|| format!("unable to parse logging level: {level}"))?,
-    };
-    let writer = match file {
-        Some(path) => {
-            let log = File::options()
-                .create(true)
-                .append(true)
-                .open(path)
-                .with_context(|| format!("cannot open the log {}", path.display()))?;
-            BoxMakeWriter::new(std::sync::Arc::new(log))
-        }
-        None => BoxMakeWriter::new(std::io::stderr),
     };
     // That a line could not be written would be printed, which ends a program whose stderr is on the same full disk.
     let Some(traces) = traces else {

@@ -57,10 +57,10 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     let node = Node::new(&cli.global, level.clone())?;
     let _presence = rootless::enter(&command, node.engine().roots())?;
     if let Command::Agent(agent) = &command {
-        logging::start(&level, agent.log_file.as_deref(), traces::wanted()?)?;
+        let _last_lines = logging::start_aside(&level, agent.log_file.as_deref(), traces::wanted()?)?;
         return agent::run(&node, agent);
     }
-    logging::start(&level, None, None)?;
+    logging::start(&level)?;
     defaults::fill(&mut command)?;
     verb(&node, command)
 }

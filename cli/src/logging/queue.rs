@@ -1,0 +1,105 @@
+//! Lines of a log on their way to a thread that writes them. An agent may have one async thread: if that waited for a disk that
+//! hangs, the node would count as down.
+
+use std::io::{self, Write};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// While so much waits, further lines are dropped.
+const BYTES_MAX: usize = 1 << 20;
+/// How long the end of the program waits for the last lines.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Takes a line with each write, and never waits.
+#[derive(Default)]
+pub(super) struct Queue {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    lines: Vec<u8>,
+    dropped: usize,
+    is_behind: bool,
+}
+
+/// Dropping it waits for what has not been written yet.
+pub(crate) struct LastLines(pub(super) Arc<Queue>);
+
+impl Queue {
+    /// Starts the thread that writes to `sink`.
+    pub(super) fn start(sink: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
+        let queue = Arc::new(Self::default());
+        let own = queue.clone();
+        std::thread::Builder::new().name("log".to_owned()).spawn(move || own.pass_on(sink))?;
+        Ok(queue)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pass_on(&self, mut sink: impl Write) {
+        loop {
+            let mut state = self.lock();
+            while state.lines.is_empty() {
+                state.is_behind = false;
+                self.changed.notify_all();
+                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            }
+            let (lines, dropped) = (std::mem::take(&mut state.lines), std::mem::take(&mut state.dropped));
+            drop(state);
+            // There is nowhere to tell of a failure.
+            sink.write_all(&lines).ok();
+            if dropped > 0 {
+                writeln!(sink, "{dropped} lines are missing here: the log could not be written in time").ok();
+            }
+        }
+    }
+}
+
+impl Write for &Queue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut state = self.lock();
+        if state.lines.len() < BYTES_MAX {
+            state.lines.extend_from_slice(line);
+        } else {
+            state.dropped += 1;
+        }
+        state.is_behind = true;
+        drop(state);
+        self.changed.notify_all();
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for LastLines {
+    fn drop(&mut self) {
+        drop(self.0.changed.wait_timeout_while(self.0.lock(), PATIENCE, |state| state.is_behind));
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    #[test]
+    fn a_log_that_hangs_holds_up_nobody_and_says_what_it_has_missed() {
+        let (reader, sink) = io::pipe().unwrap();
+        let queue = Queue::start(sink).unwrap();
+        let mut writer: &Queue = &queue;
+        let line = format!("{}\n", "x".repeat(BYTES_MAX));
+        for _ in 0..4 {
+            writer.write_all(line.as_bytes()).unwrap();
+        }
+        assert!(BufReader::new(reader).lines().any(|line| line.unwrap().contains("lines are missing")));
+    }
+}
