@@ -235,7 +235,19 @@ impl Inner {
             let again = !call.passed_on && self.clock.instant() < deadline;
             match answer {
                 Ok(response) if again && response.headers().contains_key(UNTOUCHED_METADATA) => {}
+                // As if the answer was lost: the next leader knows by the call's name what has become of it.
+                Ok(response)
+                    if again && is_undecided(response.headers()) && Undelivered::Unknown.may_be_sent_again(call) =>
+                {
+                    touched = true;
+                }
                 Ok(mut response) => {
+                    touched |= !response.headers().contains_key(UNTOUCHED_METADATA);
+                    if is_undecided(response.headers())
+                        && let Some(words) = self.raft.hindrance()
+                    {
+                        return Err(told(Error::new(ErrorKind::NoQuorum, words).untouched().into(), touched));
+                    }
                     // Who has led when this manager last heard of it does not know why it is still asked.
                     if response.headers().contains_key(UNTOUCHED_METADATA)
                         && let Some(words) = self.raft.closed_port(None)
@@ -282,6 +294,7 @@ impl Inner {
                     // Whoever passed the request on will learn it too, and ask there.
                     Some(_) if only_here => return None,
                     Some(leader) => return Some(Leader::There(leader.addr, now.term)),
+                    None if self.raft.hindrance().is_some() => return None,
                     None => {}
                 }
                 // Cancel safe: both arms only wait.
@@ -297,9 +310,10 @@ impl Inner {
         found.ok().flatten().ok_or_else(|| self.why_no_leader(None).untouched().into())
     }
 
-    /// Nobody is advised to recover a swarm that only has a port closed.
+    /// Nobody is advised to recover a swarm that only has a port closed, or one bad disk.
     fn why_no_leader(&self, tried: Option<&str>) -> Error {
-        self.raft.closed_port(tried).map_or_else(no_leader, |words| Error::new(ErrorKind::NoQuorum, words))
+        let words = self.raft.hindrance().or_else(|| self.raft.closed_port(tried));
+        words.map_or_else(no_leader, |words| Error::new(ErrorKind::NoQuorum, words))
     }
 
     /// The same for nodes. They ask again the moment that a leader dies, when it still counts as heard.
@@ -442,6 +456,11 @@ fn is_unconnected(error: &tonic::transport::Error) -> bool {
 fn is_unknown(answer: &HeaderMap) -> bool {
     let is_unimplemented = |status: Status| status.code() == Code::Unimplemented;
     !answer.contains_key(KIND_METADATA) && Status::from_header_map(answer).is_some_and(is_unimplemented)
+}
+
+/// Whether a manager answers that it has found no majority for a request.
+pub(super) fn is_undecided(answer: &HeaderMap) -> bool {
+    answer.get(KIND_METADATA).is_some_and(|kind| kind.as_bytes() == ErrorKind::NoQuorum.name().as_bytes())
 }
 
 async fn run(routes: Routes, request: Request<Body>) -> Result<Response<Body>, Status> {

@@ -325,7 +325,18 @@ impl RaftNode {
 
     /// What keeps this manager from writing, in words.
     pub(crate) fn trouble(&self) -> Option<String> {
-        self.room.trouble()
+        self.room.trouble().or_else(|| self.room.holdup(self.settings.timing.proposal()))
+    }
+
+    /// What a user reads while raft has stopped here, or waits for its disk: it learns of no new leader then.
+    pub(crate) fn hindrance(&self) -> Option<String> {
+        let failed = self.leadership.borrow().failed.clone();
+        let reason = failed.or_else(|| self.room.holdup(self.settings.timing.proposal()))?;
+        Some(format!(
+            "The manager at {} does not work: {reason}. Mend its disk, or use another manager. A change that was under way may \
+             still be made.",
+            self.settings.addr
+        ))
     }
 
     /// Looks whether a disk that was full has room again.
@@ -383,7 +394,8 @@ impl Store for RaftNode {
         // There is room for all that are on their way, and always for what a leader begins with.
         let submitted = Submitted::new(&self.submitted, transaction.len());
         if !is_empty {
-            self.make_room(submitted.together).await?;
+            // Where the disk hangs, raft is to wait for it, too: then another is elected.
+            self.limit(self.settings.timing.proposal(), self.make_room(submitted.together)).await.unwrap_or(Ok(()))?;
         }
         let clock = &self.settings.surroundings.clock;
         let begun = clock.instant();

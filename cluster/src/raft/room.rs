@@ -3,11 +3,11 @@
 //! For openraft an error of its files is the end; a full disk is not. What users and brains want written is refused
 //! before it comes to waiting (see [`super::log::Log::make_room`]), so that the state can be read all the time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +23,8 @@ pub(super) struct Room {
     files: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
     lacking: Arc<Mutex<BTreeSet<(PathBuf, Need)>>>,
+    /// Since when each file is being written.
+    begun: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     closing: CancellationToken,
 }
 
@@ -37,7 +39,7 @@ enum Need {
 impl Room {
     /// Nothing is lacking yet.
     pub(super) fn new(files: Arc<dyn FileSystem>, clock: Arc<dyn Clock>) -> Self {
-        Self { files, clock, lacking: Arc::default(), closing: CancellationToken::new() }
+        Self { files, clock, lacking: Arc::default(), begun: Arc::default(), closing: CancellationToken::new() }
     }
 
     /// The disk whose room it is.
@@ -54,11 +56,13 @@ impl Room {
         path: &Path,
         work: impl Fn() -> W,
     ) -> Result<T, io::Error> {
+        self.begun.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), self.clock.instant());
         loop {
             match work().await {
                 Err(error) if is_full(&error) && !self.closing.is_cancelled() => self.set(path, Need::Now, false),
                 done => {
                     self.set(path, Need::Now, true);
+                    self.begun.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
                     return done;
                 }
             }
@@ -90,6 +94,13 @@ impl Room {
         lacking.first().map(|(path, _)| words(path))
     }
 
+    /// In words, why a write has not ended within `limit`, if there is such a one.
+    pub(super) fn holdup(&self, limit: Duration) -> Option<String> {
+        let (now, begun) = (self.clock.instant(), self.begun.lock().unwrap_or_else(PoisonError::into_inner));
+        let (path, _) = begun.iter().find(|(_, since)| now.saturating_duration_since(**since) >= limit)?;
+        self.trouble().or_else(|| Some(format!("the disk of {} does not answer", path.display())))
+    }
+
     /// Returns when nobody waits any longer.
     pub(super) fn closed(&self) -> impl Future<Output = ()> + use<> {
         self.closing.clone().cancelled_owned()
@@ -118,6 +129,20 @@ mod tests {
     use super::*;
     use crate::raft::files::SystemFiles;
     use crate::surroundings::HandClock;
+
+    #[tokio::test]
+    async fn a_write_that_hangs_is_told_of_until_it_ends() {
+        let (clock, limit) = (HandClock::at(0), Duration::from_secs(5));
+        let room = Room::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
+        let write = || {
+            assert_eq!(room.holdup(limit), None);
+            clock.advance(limit);
+            std::future::ready(Ok(room.holdup(limit)))
+        };
+        let told = room.write(Path::new("/log"), write).await.unwrap();
+        assert_eq!(told.as_deref(), Some("the disk of /log does not answer"));
+        assert_eq!(room.holdup(limit), None);
+    }
 
     #[tokio::test]
     async fn what_has_no_room_waits_and_is_told() {

@@ -221,7 +221,7 @@ impl From<Status> for Failure {
     }
 }
 
-fn spec(name: &str, value: u64) -> ServiceSpec {
+pub(super) fn spec(name: &str, value: u64) -> ServiceSpec {
     let container = ContainerSpec { image: "i".into(), ..ContainerSpec::default() };
     let labels = [(VALUE.to_owned(), value.to_string())].into();
     ServiceSpec {

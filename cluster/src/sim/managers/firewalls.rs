@@ -14,7 +14,7 @@ use crate::store::Store;
 
 impl Swarm {
     /// One that the first of its managers leads.
-    async fn at_rest() -> Self {
+    pub(super) async fn at_rest() -> Self {
         let swarm = Self::found(1).await.unwrap();
         swarm.pass(10).await;
         assert!(swarm.manager(0).manager.raft().leads());
@@ -25,7 +25,7 @@ impl Swarm {
         self.clock.sleep(Duration::from_secs(seconds)).await;
     }
 
-    fn manager(&self, number: usize) -> Running {
+    pub(super) fn manager(&self, number: usize) -> Running {
         self.network.running(&self.machines[number].addr()).unwrap()
     }
 

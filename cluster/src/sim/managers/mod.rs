@@ -6,6 +6,8 @@ mod clock;
 mod disk;
 #[cfg(test)]
 mod firewalls;
+#[cfg(test)]
+mod ill_leader;
 mod machine;
 mod network;
 
