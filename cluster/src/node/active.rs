@@ -145,7 +145,18 @@ impl Active {
 
     /// What keeps it from being the manager that its certificate says it is.
     pub(super) fn why_no_manager(&self) -> Option<String> {
-        Some(get(&self.error)).filter(|error| !error.is_empty() && self.role() == NodeRole::Manager)
+        let reason = Some(get(&self.error)).filter(|error| !error.is_empty() && self.role() == NodeRole::Manager)?;
+        Some(format!("This manager does not work: {reason}"))
+    }
+
+    /// What a user reads while its manager does not run or waits for its disk, if its worker uses another one.
+    pub(super) fn why_another_is_asked(&self) -> Option<String> {
+        let manager = self.manager.borrow().clone();
+        let words = match manager {
+            Some(manager) => manager.raft().hindrance()?,
+            None => self.why_no_manager()?,
+        };
+        (self.managers.in_use()? != self.state().advertise_addr).then_some(words)
     }
 
     /// Who this node is.

@@ -436,7 +436,7 @@ fn has_unknown<M: Message + Default>(framed: &Bytes) -> bool {
 }
 
 /// By which connection a call is passed on.
-fn lane(path: &str) -> Lane {
+pub(super) fn lane(path: &str) -> Lane {
     let read_by_somebody = ["/skep.v1.Control/ServiceLogs", "/skep.v1.Control/WatchEvents"].contains(&path);
     if read_by_somebody || matches!(path, OPEN_TUNNEL | "/skep.v1.LogBroker/ServeTunnel") {
         return Lane::Alone;

@@ -24,7 +24,7 @@ use tracing::Instrument;
 
 use super::NodeError;
 use super::active::Active;
-use super::gate::{noted, request_span};
+use super::gate::{is_undecided, lane, noted, request_span};
 use super::layout::{context, make_dir};
 use super::vitals::Vitals;
 use crate::api::local_server::{Local, LocalServer};
@@ -319,6 +319,14 @@ impl Entrance {
             Standing::Damaged(reason) => return Err(refused(ErrorKind::Internal, &reason)),
             Standing::Member(active) => active,
         };
+        if only_looks(path)
+            && let Some(words) = active.why_another_is_asked()
+        {
+            let hindered = || refused(ErrorKind::NotAManager, &words);
+            let channel = active.managers().channel(lane(path)).await.map_err(|_| hindered())?;
+            let answer = channel.oneshot(request).await.ok().filter(|answer| !is_undecided(answer.headers()));
+            return for_the_user(answer.ok_or_else(hindered)?.map(Body::new));
+        }
         if let Some(mut gate) = active.gate() {
             // Who may open this socket is root on a manager.
             let caller = Caller { role: NodeRole::Manager, addr: None, ..active.identity() };
@@ -329,7 +337,7 @@ impl Entrance {
             };
         }
         if !attachment {
-            let hindered = active.why_no_manager().map(|reason| format!("This manager does not work: {reason}"));
+            let hindered = active.why_no_manager();
             return Err(refused(ErrorKind::NotAManager, hindered.as_deref().unwrap_or(NO_MANAGER)));
         }
         let managers = active.managers();
@@ -340,6 +348,12 @@ impl Entrance {
         })?;
         Ok(answer.map(Body::new))
     }
+}
+
+/// Whether a call changes nothing, so that any manager may be asked in this one's place.
+fn only_looks(path: &str) -> bool {
+    let call = path.strip_prefix("/skep.v1.Control/").unwrap_or_default();
+    ["Get", "List", "ServiceLogs"].iter().any(|verb| call.starts_with(verb))
 }
 
 #[cfg(test)]

@@ -136,6 +136,7 @@ async fn a_manager_with_a_damaged_file_is_one_again_once_it_was_demoted_and_prom
         })
         .await;
         assert!(told.contains("skep node demote"), "{told}");
+        eventually("another manager to answer in its place", || async { nodes[0].service("web").await.ok() }).await;
         for role in [NodeRole::Worker, NodeRole::Manager] {
             set_role(&nodes[1], &id, role).await.unwrap();
             eventually("it has the role", || async {
