@@ -348,7 +348,8 @@ impl RaftNode {
     async fn note_member(&self, node_id: &str, status: Option<ManagerStatus>) -> Result<(), MembershipError> {
         self.write(|view| {
             let node = view.nodes().get(node_id)?;
-            if node.manager_status == status {
+            // Who cannot write never sees that its trouble is noted, and tells it again and again.
+            if node.manager_status.clone().map(|noted| ManagerStatus { trouble: String::new(), ..noted }) == status {
                 return None;
             }
             let mut node = model::Node::clone(node);
