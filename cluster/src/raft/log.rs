@@ -345,12 +345,16 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn purge(&mut self, log_id: LogId<RaftId>) -> Result<(), Failure> {
         if let Some(snapshot) = &mut self.snapshot {
             // openraft has the log purged while it installs another's snapshot: a crash in between would leave neither. When
-            // nobody saves one any more, nothing is to be purged either.
+            // nobody saves one any more, nothing is to be purged either, nor appended behind the gap.
             let closed = self.room.closed();
             // Cancel safe: both arms only wait.
             tokio::select! {
+                biased;
                 saved = snapshot.wait_for(|reaches| *reaches >= Some(log_id)) => drop(saved),
-                () = closed => return Ok(()),
+                () = closed => {
+                    let error = std::io::Error::other("the leader's snapshot was not saved");
+                    return Err(StorageIOError::write_logs(AnyError::new(&error)).into());
+                }
             }
         }
         let purged = self.write(Record::Purge(log_id)).await;

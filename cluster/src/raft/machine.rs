@@ -203,7 +203,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let view =
             view.map_err(|error| StorageIOError::read_snapshot(Some(meta.signature()), AnyError::new(&error)))?;
         let older = older_snapshots(&self.views.borrow());
-        save(&self.file, &self.room, stored, older).await?;
+        if let Err(error) = save(&self.file, &self.room, stored, older).await {
+            tracing::error!(%error, "the leader's snapshot cannot be saved");
+            // openraft hears of no failure while the log waits for this snapshot.
+            self.room.close();
+            return Err(error);
+        }
         self.restore(meta, view);
         Ok(())
     }
@@ -305,6 +310,22 @@ mod tests {
             assert_eq!(apply_one(&mut view, &entry(bytes)), Err(Newer));
             assert_eq!((view.tasks().len(), view.version()), (0, 0));
         }
+    }
+
+    #[tokio::test]
+    async fn the_log_does_not_wait_for_a_snapshot_that_cannot_be_saved() {
+        let (directory, log, mut machine) = OnDisk.build().await.unwrap();
+        let mut log = log.behind(&machine.file);
+        std::fs::create_dir(directory.path().join("snapshot")).unwrap();
+        let last = LogId::new(openraft::CommittedLeaderId::new(1, 1), 9);
+        let meta = SnapshotMeta {
+            last_log_id: Some(last),
+            last_membership: StoredMembership::default(),
+            snapshot_id: "9".into(),
+        };
+        let data = Box::new(Cursor::new(View::default().snapshot().encode_to_vec()));
+        machine.install_snapshot(&meta, data).await.unwrap_err();
+        openraft::storage::RaftLogStorage::purge(&mut log, last).await.unwrap_err();
     }
 
     #[test]
