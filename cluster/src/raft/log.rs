@@ -352,8 +352,8 @@ impl RaftLogStorage<TypeConfig> for Log {
                 biased;
                 saved = snapshot.wait_for(|reaches| *reaches >= Some(log_id)) => drop(saved),
                 () = closed => {
-                    let error = std::io::Error::other("the leader's snapshot was not saved");
-                    return Err(StorageIOError::write_logs(AnyError::new(&error)).into());
+                    let error = format!("the leader's snapshot was not taken: {}", self.room.why_closed());
+                    return Err(StorageIOError::write_logs(AnyError::error(error)).into());
                 }
             }
         }

@@ -65,6 +65,17 @@ impl Machine {
         self.file.clone()
     }
 
+    /// Reads the leader's snapshot, and only then saves it: it replaces one that this release can read.
+    async fn take(&self, stored: Stored) -> Result<View, Failure> {
+        let (data, signature) = (stored.data.clone(), stored.meta.signature());
+        let view = files::run(self.room.files().as_ref(), move || read(&data).map(View::from_snapshot)).await;
+        let view = view.and_then(|view| view.map_err(std::io::Error::other));
+        let view = view.map_err(|error| StorageIOError::read_snapshot(Some(signature), AnyError::new(&error)))?;
+        let older = older_snapshots(&self.views.borrow());
+        save(&self.file, &self.room, stored, older).await?;
+        Ok(view)
+    }
+
     fn restore(&mut self, meta: &SnapshotMeta<RaftId, Node>, view: View) {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -196,19 +207,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), Failure> {
         let stored = Stored { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
-        // Read first: it replaces one that this release can read.
-        let data = stored.data.clone();
-        let view = files::run(self.room.files().as_ref(), move || read(&data).map(View::from_snapshot)).await;
-        let view = view.and_then(|view| view.map_err(std::io::Error::other));
-        let view =
-            view.map_err(|error| StorageIOError::read_snapshot(Some(meta.signature()), AnyError::new(&error)))?;
-        let older = older_snapshots(&self.views.borrow());
-        if let Err(error) = save(&self.file, &self.room, stored, older).await {
-            tracing::error!(%error, "the leader's snapshot cannot be saved");
-            // openraft hears of no failure while the log waits for this snapshot.
-            self.room.close();
-            return Err(error);
-        }
+        // openraft hears of no failure here while the log waits for this snapshot.
+        let view = self.take(stored).await.inspect_err(|error| self.room.fail(error.to_string()))?;
         self.restore(meta, view);
         Ok(())
     }
@@ -313,19 +313,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_log_does_not_wait_for_a_snapshot_that_cannot_be_saved() {
-        let (directory, log, mut machine) = OnDisk.build().await.unwrap();
-        let mut log = log.behind(&machine.file);
-        std::fs::create_dir(directory.path().join("snapshot")).unwrap();
-        let last = LogId::new(openraft::CommittedLeaderId::new(1, 1), 9);
-        let meta = SnapshotMeta {
-            last_log_id: Some(last),
-            last_membership: StoredMembership::default(),
-            snapshot_id: "9".into(),
-        };
-        let data = Box::new(Cursor::new(View::default().snapshot().encode_to_vec()));
-        machine.install_snapshot(&meta, data).await.unwrap_err();
-        openraft::storage::RaftLogStorage::purge(&mut log, last).await.unwrap_err();
+    async fn the_log_does_not_wait_for_a_snapshot_that_cannot_be_read_or_saved() {
+        for data in [View::default().snapshot().encode_to_vec(), vec![0xff]] {
+            let (directory, log, mut machine) = OnDisk.build().await.unwrap();
+            let mut log = log.behind(&machine.file);
+            std::fs::create_dir(directory.path().join("snapshot")).unwrap();
+            let last = LogId::new(openraft::CommittedLeaderId::new(1, 1), 9);
+            let meta = SnapshotMeta {
+                last_log_id: Some(last),
+                last_membership: StoredMembership::default(),
+                snapshot_id: "9".into(),
+            };
+            let cause = machine.install_snapshot(&meta, Box::new(Cursor::new(data))).await.unwrap_err();
+            let told = openraft::storage::RaftLogStorage::purge(&mut log, last).await.unwrap_err();
+            assert!(told.to_string().contains(&cause.to_string()), "{told}");
+        }
     }
 
     #[test]

@@ -333,7 +333,7 @@ impl RaftNode {
         let failed = self.leadership.borrow().failed.clone();
         let reason = failed.or_else(|| self.room.holdup(self.settings.timing.proposal()))?;
         Some(format!(
-            "The manager at {} does not work: {reason}. Mend its disk, or use another manager. A change that was under way may \
+            "The manager at {} does not work: {reason}. Mend that, or use another manager. A change that was under way may \
              still be made.",
             self.settings.addr
         ))

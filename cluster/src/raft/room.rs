@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
@@ -26,6 +26,8 @@ pub(super) struct Room {
     /// Since when each file is being written.
     begun: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     closing: CancellationToken,
+    /// Why it is closed, if that is for a failure.
+    failure: Arc<OnceLock<String>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +41,14 @@ enum Need {
 impl Room {
     /// Nothing is lacking yet.
     pub(super) fn new(files: Arc<dyn FileSystem>, clock: Arc<dyn Clock>) -> Self {
-        Self { files, clock, lacking: Arc::default(), begun: Arc::default(), closing: CancellationToken::new() }
+        Self {
+            files,
+            clock,
+            lacking: Arc::default(),
+            begun: Arc::default(),
+            closing: CancellationToken::new(),
+            failure: Arc::default(),
+        }
     }
 
     /// The disk whose room it is.
@@ -109,6 +118,17 @@ impl Room {
     /// Nobody waits any longer.
     pub(super) fn close(&self) {
         self.closing.cancel();
+    }
+
+    /// The same, because what they wait for has failed.
+    pub(super) fn fail(&self, reason: String) {
+        self.failure.get_or_init(|| reason);
+        self.close();
+    }
+
+    /// Why nobody waits any longer.
+    pub(super) fn why_closed(&self) -> &str {
+        self.failure.get().map_or("this manager stops", String::as_str)
     }
 }
 
