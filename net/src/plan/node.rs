@@ -155,6 +155,8 @@ fn balancer(state: &State, residents: &Residents<'_>, network: &OverlayIntent, p
         ("net/ipv4/icmp_ratelimit", "0"),
         // Nobody sends late packets over one link after another; each connection that has ended holds a port meanwhile.
         ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "10"),
+        // A segment outside of the window would not be translated, and this namespace would answer it with a reset.
+        ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
     ] {
         space.sysctls.insert(name.to_owned(), value.to_owned());
     }

@@ -1,10 +1,11 @@
 //! Idle connections: they outlast changes of their service, or have a time-out of its own.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use skep_net::{Balance, PortProtocol, PublishedPort, ServiceIntent, in_namespace};
+use socket2::{Domain, Protocol, Socket, Type};
 
 use super::common::{ask, ask_in, ask_patiently, inside, on_a_host};
 use super::{APP, TASKS, app, apply, connect, half_each, intent, leave_quietly, running, serve, spread};
@@ -76,6 +77,43 @@ fn connections_outlast_a_change_of_how_their_service_is_balanced() {
                 let passed = from.write_all(b"?").and_then(|()| to.read_exact(&mut [0]));
                 assert!(passed.is_ok(), "after change {number}, {from:?}: {passed:?}");
             }
+        }
+        leave_quietly(&nodes);
+    });
+}
+
+/// A client's segment far beyond the window, made of the packet that accepted his connection.
+fn stray_segment(accepted: &[u8]) -> Vec<u8> {
+    let (addresses, tcp) = (&accepted[12..20], &accepted[20..]);
+    let number = |at: usize| u32::from_be_bytes(tcp[at..at + 4].try_into().unwrap());
+    let mut segment = [&tcp[2..4], &tcp[..2]].concat();
+    segment.extend(number(8).wrapping_add(1 << 28).to_be_bytes());
+    segment.extend(number(4).wrapping_add(1).to_be_bytes());
+    // The header's length, ACK, a window, room for the checksum, nothing urgent, and data.
+    segment.extend([0x50_u8, 0x10, 1, 0, 0, 0, 0, 0, b'!', b'!']);
+    let summed = [addresses, [0, 6, 0, 22].as_slice(), segment.as_slice()].concat();
+    let sum: u32 = summed.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+    segment[16..18].copy_from_slice(&(!u16::try_from(sum % 0xffff).unwrap()).to_be_bytes());
+    segment
+}
+
+#[test]
+fn a_connection_outlasts_a_segment_outside_of_its_window() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let client = connect(&nodes[1], 3, &[(APP, app(10))]);
+        apply(&nodes, &TASKS[..1]);
+        let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap();
+        let listener = in_namespace(&tasks[0].namespace, listen).unwrap();
+        let raw = || UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)).unwrap());
+        let raw = in_namespace(&client.namespace, raw).unwrap();
+        let stream = in_namespace(&client.namespace, || TcpStream::connect((app(2), 80)).unwrap()).unwrap();
+        let (server, mut accepted) = (listener.accept().unwrap().0, [0_u8; 128]);
+        let length = raw.recv(&mut accepted).unwrap();
+        raw.send_to(&stray_segment(&accepted[..length]), (app(2), 0)).unwrap();
+        for (mut from, mut to) in [(&stream, &server), (&server, &stream)] {
+            to.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            from.write_all(b"?").and_then(|()| to.read_exact(&mut [0])).unwrap();
         }
         leave_quietly(&nodes);
     });
