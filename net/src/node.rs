@@ -418,6 +418,8 @@ impl Net {
         self.remove_dead_namespaces(&linux)?;
         let (_, ops) = self.look(&state, &mut Vigil::default(), &mut linux)?;
         apply::down(&mut linux, &ops)?;
+        // A record that cannot be read keeps no node from leaving.
+        connections::forget_mesh(&State { node: self.node().ok().flatten(), ..state.clone() }, &mut linux);
         amended::remove(&self.paths.node())?;
         self.note_outcomes(&BTreeMap::new());
         Names::default().write(&self.paths, &state, None)?;

@@ -196,6 +196,17 @@ impl Work {
     }
 }
 
+/// The clients of a mesh that was taken away. While the host translates for anybody else, it would go on to lead them to the
+/// balancer's address, where nobody refuses them.
+pub(super) fn forget_mesh(before: &State, linux: &mut Linux) {
+    let Some(ipv4) = before.node.as_ref().and_then(|node| node.ingress_gateway_address) else { return };
+    let ipv6 = before.mesh_ipv6_address().map(IpAddr::from);
+    let mesh = [Some(IpAddr::from(ipv4)), ipv6];
+    linux.forget_of(&Place::Host, ipv6.is_none().then_some(ipv4), |connection| {
+        connection.is_led_on() && mesh.contains(&Some(connection.answered_by))
+    });
+}
+
 /// Whether somebody answers at an endpoint's address.
 fn is_there(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> bool {
     intent.endpoint(&endpoint.network, endpoint.address).is_some_and(OverlayEndpoint::is_there)

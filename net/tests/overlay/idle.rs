@@ -1,6 +1,6 @@
 //! Idle connections: they outlast changes of their service, or have a time-out of its own.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -116,5 +116,24 @@ fn a_connection_outlasts_a_segment_outside_of_its_window() {
             from.write_all(b"?").and_then(|()| to.read_exact(&mut [0])).unwrap();
         }
         leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn clients_of_the_mesh_are_refused_by_a_node_that_has_left() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        apply(&nodes, &TASKS[..1]);
+        // As a single container's rules would, these keep the kernel translating.
+        let others =
+            "add table ip others { chain out { type nat hook postrouting priority 100; oifname vpn masquerade; }; }";
+        inside(&nodes[1].path, "nft", &[others]);
+        let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap();
+        let _listener = in_namespace(&tasks[0].namespace, listen).unwrap();
+        let mut stream = TcpStream::connect((nodes[1].address, 8080)).unwrap();
+        leave_quietly(&nodes);
+        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        let asked = stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0]));
+        assert_eq!(asked.unwrap_err().kind(), ErrorKind::ConnectionReset);
     });
 }
