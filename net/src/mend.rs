@@ -9,7 +9,7 @@ use skep_common::error::chain_of;
 
 use crate::error::Result;
 use crate::linux::Linux;
-use crate::model::Layer;
+use crate::model::{Layer, Place, Plan};
 use crate::net::Net;
 use crate::netlink::{NetlinkSocket, Protocol};
 use crate::netns::outside_of_event_loops;
@@ -54,15 +54,16 @@ impl Net {
         Ok(())
     }
 
-    /// Puts back whatever is gone, if a look at the host's links says that something is.
-    pub(crate) fn mend(&self, state: &State, linux: &mut Linux) {
+    /// Puts back whatever is gone, if a look at the host's links says that something is. `before` is what was seen before
+    /// `newcomer` was connected.
+    pub(crate) fn mend(&self, state: &State, newcomer: &SandboxRecord, before: &Plan, linux: &mut Linux) {
         let Ok(there) = observe::host_link_names() else { return };
         let is_whole = |record: &SandboxRecord| {
             let legs = record.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
             legs.map(|leg| names::veth(record.intent.id.as_str(), leg.network.as_str()))
                 .all(|name| there.contains(&*name))
         };
-        if !state.records().all(is_whole) {
+        if !state.records().all(is_whole) || had_lost_bridge(state, newcomer, before) {
             self.repair_for_others(state, linux);
         }
     }
@@ -73,4 +74,15 @@ impl Net {
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }
+}
+
+/// Whether a bridge was made for `newcomer` though others are on its network: their links are there, and ports of nothing.
+fn had_lost_bridge(state: &State, newcomer: &SandboxRecord, before: &Plan) -> bool {
+    let Some(host) = before.places.get(&Place::Host) else { return false };
+    let legs = newcomer.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
+    let networks = legs.filter_map(|leg| state.networks.get(&leg.network));
+    networks.filter(|network| !host.links.contains_key(&plan::bridge_name(network))).any(|network| {
+        let others = state.records().filter(|record| record.intent.id != newcomer.intent.id);
+        others.flat_map(|record| &record.sandbox.endpoints).any(|leg| leg.network == network.id)
+    })
 }

@@ -492,7 +492,7 @@ impl Net {
             return Ok(());
         }
         self.let_through(state, linux);
-        self.mend(state, linux);
+        self.mend(state, record, &observed, linux);
         forget_untranslated(&over_udp([record]), linux);
         if state.sandboxes.len() > 1 && has_no_rules(&observed) {
             forget_overlooked(state, linux);

@@ -712,6 +712,9 @@ fn what_others_take_from_a_container_comes_back_with_the_next() {
         assert!(ask(Ipv4Addr::LOCALHOST, 8080).is_err());
         machine.net.connect(&container(&machine, 2, "bridge")).unwrap();
         assert!(ask_patiently(None, Ipv4Addr::LOCALHOST, 8080).starts_with("web "));
+        run("ip", &["link", "del", "skep0"]);
+        machine.net.connect(&container(&machine, 3, "bridge")).unwrap();
+        assert!(ask_patiently(None, Ipv4Addr::LOCALHOST, 8080).starts_with("web "));
     });
 }
 
