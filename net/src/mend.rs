@@ -35,7 +35,8 @@ impl Net {
     /// Whether there are containers and no rules, which some of them do not need.
     fn may_have_lost_rules(&self) -> bool {
         let has_containers = self.record_names().is_ok_and(|names| !names.is_empty());
-        let has_rules = || table::exists(&NetlinkSocket::open(Protocol::Netfilter)?, Layer::default());
+        // A table that is flushed stays. This chain is short, and never empty where a bridge is in use.
+        let has_rules = || table::has_rules(&NetlinkSocket::open(Protocol::Netfilter)?, Layer::default(), plan::GUARD);
         has_containers && has_rules().is_ok_and(|has_rules| !has_rules)
     }
 

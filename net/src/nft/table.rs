@@ -8,8 +8,8 @@
 use std::io;
 
 use super::encode::{
-    self, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TABLE, NFTA_RULE_TABLE, NFTA_RULE_USERDATA, NFTA_TABLE_FLAGS,
-    NFTA_TABLE_NAME,
+    self, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TABLE, NFTA_RULE_CHAIN, NFTA_RULE_TABLE, NFTA_RULE_USERDATA,
+    NFTA_TABLE_FLAGS, NFTA_TABLE_NAME,
 };
 use super::ruleset::{Chain, Ruleset, element_digest};
 use crate::model::Layer;
@@ -102,8 +102,17 @@ fn elements_of(socket: &NetlinkSocket, family: u8, map: &str) -> io::Result<u64>
     Ok(elements.fold(0, |sum, (key, value)| sum.wrapping_add(element_digest(map, &key, &value))))
 }
 
+/// Whether a chain of our table is there and has a rule.
+pub(crate) fn has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str) -> io::Result<bool> {
+    let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
+    request.string(NFTA_RULE_TABLE, TABLE);
+    request.string(NFTA_RULE_CHAIN, chain);
+    let rules = socket.dump(request.about(encode::number(layer)))?;
+    Ok(!within_ours(&rules, NFTA_RULE_TABLE).is_empty())
+}
+
 /// Whether there is a table of ours for a layer.
-pub(crate) fn exists(socket: &NetlinkSocket, layer: Layer) -> io::Result<bool> {
+fn exists(socket: &NetlinkSocket, layer: Layer) -> io::Result<bool> {
     Ok(flags(socket, encode::number(layer))?.is_some())
 }
 

@@ -21,7 +21,7 @@ use crate::{names, ports, xfrm};
 /// The set of this machine's bridges.
 pub(super) const BRIDGES: &str = "bridges";
 /// The chain that sees what comes in before anything is translated.
-pub(super) const GUARD: &str = "guard";
+pub(crate) const GUARD: &str = "guard";
 /// Published on every address: protocol and port.
 const PORTS: &str = "ports";
 /// Published on one address.

@@ -14,7 +14,7 @@ mod sandbox;
 mod share;
 mod strangers;
 
-pub(crate) use firewall::{displaced, host_firewall, host_firewall_ipv6};
+pub(crate) use firewall::{GUARD, displaced, host_firewall, host_firewall_ipv6};
 pub(crate) use guard::guard;
 pub(crate) use node::{balancer_place, masked_sources, node, overlays};
 pub(crate) use residents::Residents;

@@ -23,6 +23,10 @@ fn flushed_rules_are_back_with_the_next_command_of_any_kind() {
         node.skep(command).ok();
         assert!(get().unwrap().contains(&welcome("alpine")), "{command:?}");
     }
+    node.namespace.tool(&["nft", "flush table ip skep"]).unwrap();
+    assert!(get().is_err());
+    node.skep(&["ps"]).ok();
+    get().unwrap();
     // An agent needs no command for it, nor a swarm.
     node.start_agent().unwrap();
     let socket = node.run_root.join("swarm/control.sock");
