@@ -16,12 +16,16 @@ use crate::store::{View, create, remove};
 /// The only thing that makes a text of a template.
 const TEMPLATE_DRIVER: &str = "golang";
 
-pub(super) fn check_data(kind: BlobKind, data: &[u8]) -> Result<(), Error> {
+pub(super) fn check_data(kind: BlobKind, name: &str, data: &[u8]) -> Result<(), Error> {
     let limit = kind.bytes_max();
-    match (1..limit).contains(&data.len()) {
-        true => Ok(()),
-        false => Err(Error::bad_argument(format!("{kind} data must be larger than 0 and less than {limit} bytes"))),
-    }
+    let remedy = match data.len() {
+        0 => "would be empty: give it some content",
+        bytes if bytes >= limit => "would be too large: compress it, or split it into several",
+        _ => return Ok(()),
+    };
+    Err(Error::bad_argument(format!(
+        "{kind} data must be larger than 0 and less than {limit} bytes: '{name:.64}' {remedy}"
+    )))
 }
 
 impl ControlService {
@@ -31,7 +35,7 @@ impl ControlService {
         let annotations = request.annotations.unwrap_or_default();
         names::check_blob_name(&annotations.name).map_err(|error| Error::bad_argument(error.to_string()))?;
         spec::check_room("a secret or a config", &annotations)?;
-        check_data(kind, &request.data)?;
+        check_data(kind, &annotations.name, &request.data)?;
         if !["", TEMPLATE_DRIVER].contains(&request.template_driver.as_str()) {
             let driver = &request.template_driver;
             return Err(Error::bad_argument(format!("template driver {driver:?} is not known: use {TEMPLATE_DRIVER}")));

@@ -139,6 +139,7 @@ mod tests {
         assert_eq!(blobs, [(0, 0), (1, 0), (0, 0), (2, 1)], "{:?}", told.refusals);
         assert_eq!(told.blobs[3].service_ids, [rolls.id.to_string()]);
         assert!(told.refusals[2].contains("larger than 0"), "{:?}", told.refusals);
+        assert!(told.refusals[2].contains("' would be empty"), "{:?}", told.refusals);
         assert_eq!(store.view().version(), view.version());
     }
 }

@@ -30,7 +30,7 @@ impl ControlService {
         let keeps_data = request.annotations.is_some() && request.data.is_empty();
         request.annotations.iter().try_for_each(|labels| spec::check_room("a secret or a config", labels))?;
         if !keeps_data {
-            check_data(kind, &request.data)?;
+            check_data(kind, &request.r#ref, &request.data)?;
         }
         let on_change = &request.on_change;
         if !["", RESTART].contains(&on_change.as_str()) && !is_way_to_tell(on_change) {
