@@ -262,3 +262,26 @@ async fn a_new_agent_adjusts_a_container_once_more_when_it_knows_the_networks() 
     assert_eq!(steps, [Some(true), None, None]);
     assert_eq!(*controller.adjustments.borrow(), 2);
 }
+
+#[tokio::test]
+async fn a_client_that_stays_holds_a_task_as_long_as_its_service_says() {
+    for (stop_drain_ns, seconds) in [(None, 5), (Some(8_000_000_000), 8)] {
+        let state = tempfile::tempdir().unwrap();
+        let hands = HandClock::at(1_000_000_000_000);
+        let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
+        (task.spec.single, task.spec.stop_drain_ns, task.desired_state) = (false, stop_drain_ns, TaskState::Shutdown);
+        task.endpoint.ports = vec![PortConfig { publish_mode: PublishMode::Host, ..PortConfig::default() }];
+        let controller = Slow::new();
+        controller.clients.send_replace(1);
+        controller.may_end.send_replace(true);
+        let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+        let mut manager = TaskManager::new(task, wanted, controller.clone(), shared);
+
+        let mut stopping = Box::pin(manager.act());
+        for second in 0..=seconds {
+            assert_eq!((&mut stopping).now_or_never(), None);
+            assert_eq!(*controller.running.borrow(), second < seconds, "after {second} of {seconds} s");
+            hands.advance(Duration::from_secs(1));
+        }
+    }
+}

@@ -153,6 +153,13 @@ mod tests {
     }
 
     #[test]
+    fn of_memory_and_processors_that_counts_which_calls_for_more() {
+        let limits = Autoscale { min_replicas: 1, max_replicas: 10, cpu_percent: 50, memory_percent: 20 };
+        let tasks = |cpu_percent, memory_percent| called_for(&limits, Load { cpu_percent, memory_percent }, 2);
+        assert_eq!([tasks(10, 60), tasks(100, 10), tasks(10, 10)], [6, 4, 1]);
+    }
+
+    #[test]
     fn a_load_that_stays_is_no_news() {
         let (mut service, mut clock) = (service(), 1_000 * SECOND_NS);
         under(&mut service, &mut clock, 70, 15);

@@ -70,6 +70,26 @@ fn start_first_never_has_too_few() {
 }
 
 #[test]
+fn a_rollback_has_a_pace_and_an_order_of_its_own() {
+    let mut world = World::new(3, 0);
+    let mut spec = with_update(replicated(3, "v1"), UpdateConfig { parallelism: 0, ..one_by_one() });
+    spec.rollback = Some(UpdateConfig { delay_ns: 10 * SECOND, order: UpdateOrder::StartFirst, ..one_by_one() });
+    world.add_service("s", spec).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("v2")).unwrap();
+    world.ticks(60);
+    world.roll_back_service("s").unwrap();
+    for _ in 0..120 {
+        world.tick();
+        assert!(world.running().len() >= 3);
+    }
+    let mut started: Vec<i64> = world.up("s").iter().map(|t| t.status.running_at_ns).collect();
+    started.sort_unstable();
+    assert!(started.windows(2).all(|pair| pair[1] - pair[0] >= 10 * SECOND), "{started:?}");
+    assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 3)]));
+}
+
+#[test]
 fn the_delay_lies_between_two_slots() {
     let mut world = World::new(3, 0);
     let config = UpdateConfig { delay_ns: 10 * SECOND, ..one_by_one() };
