@@ -107,3 +107,36 @@ fn a_bridge_that_is_told_to_lose_frames_is_put_right() {
         leave_quietly(&nodes);
     });
 }
+
+#[test]
+fn ways_to_other_nodes_are_put_back() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let _servers = serve(&tasks);
+        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace("1-app0000000"));
+        let repair = || node.run(|net| net.apply_node(&intent(&nodes, node, &TASKS))).unwrap().operations;
+        let way = format!("{} dev vxlan0 self", skep_net::mac_of(app(5)));
+        for damage in [format!("fdb del {way}"), format!("fdb replace {way} dst 192.0.2.99")] {
+            inside(&overlay, "bridge", &damage.split(' ').collect::<Vec<_>>());
+            assert_ne!(repair(), 0, "{damage}");
+            ask_patiently(Some(&tasks[0].namespace), app(5), 80);
+        }
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_tunnel_stays_while_its_address_is_gone_for_a_moment() {
+    on_a_host(|| {
+        let (_machine, nodes, _tasks) = running();
+        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace("1-app0000000"));
+        let tunnel = || inside(&overlay, "ip", &["-o", "link", "show", "vxlan0"]);
+        let before = tunnel();
+        for verb in ["del", "add"] {
+            inside(&node.path, "ip", &["address", verb, &format!("{}/24", node.address), "dev", "eth0"]);
+            let _ = node.run(|net| net.apply_node(&intent(&nodes, node, &TASKS))).unwrap();
+            assert_eq!(tunnel(), before, "{verb}");
+        }
+        leave_quietly(&nodes);
+    });
+}

@@ -16,6 +16,10 @@ fn flushed_rules_are_back_with_the_next_command_of_any_kind() {
         Ok(page) if page.contains(&welcome("alpine")) => Ok(()),
         other => Err(format!("{other:?}")),
     });
+    // The administrator's own rules see the port that the client has asked for.
+    let rule = "type filter hook forward priority -1; meta l4proto tcp ct original proto-dst { 8080 } reject";
+    node.namespace.tool(&["nft", &format!("table ip admin {{ chain forward {{ {rule}; }}; }}")]).unwrap();
+    assert!(get().is_err());
     for command in [&["ps"][..], &["logs", "web"], &["exec", "web", "true"]] {
         // As `systemctl restart nftables` does.
         node.namespace.tool(&["nft", "flush", "ruleset"]).unwrap();
