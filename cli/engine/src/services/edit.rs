@@ -23,6 +23,9 @@ use crate::docker::service as docker;
 use crate::error::{Error, Result};
 use crate::swarm::Swarm;
 
+/// In the place of a capability: those that were named so far are forgotten.
+const RESET: &str = "CAP_RESET";
+
 /// What goes from a list, and what comes to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change<Removed, Added> {
@@ -82,9 +85,9 @@ pub struct Edit {
     pub sysctls: Change<String, (String, String)>,
     /// Limits, by name.
     pub ulimits: Change<String, docker::Ulimit>,
-    /// Capabilities to have; they are no longer dropped.
+    /// Capabilities to add; one that was dropped is only no longer dropped.
     pub cap_add: Vec<String>,
-    /// Capabilities not to have; they are no longer added.
+    /// Capabilities to drop; one that was added is only no longer added.
     pub cap_drop: Vec<String>,
     /// Devices, by their paths in the container.
     pub devices: Change<String, DeviceMapping>,
@@ -283,14 +286,7 @@ impl Edit {
             !self.ulimits.removed.contains(&limit.name) && !ulimits.iter().any(|added| added.name == limit.name)
         });
         container.ulimits.extend(ulimits);
-        let (added, dropped) = (capabilities(&self.cap_add), capabilities(&self.cap_drop));
-        // Only then, since another spelling alone replaces the tasks.
-        if !added.is_empty() || !dropped.is_empty() {
-            container.cap_add = capabilities(&container.cap_add);
-            container.cap_drop = capabilities(&container.cap_drop);
-        }
-        list(&mut container.cap_add, &Change { removed: dropped.clone(), added: added.clone() });
-        list(&mut container.cap_drop, &Change { removed: added, added: dropped });
+        self.capabilities(container);
         self.privileges(container)?;
         let mounts = self.mounts.added.iter().map(request::mount).collect::<Result<Vec<_>>>()?;
         check::mounts(&mounts)?;
@@ -301,6 +297,23 @@ impl Edit {
         container.mounts.extend(mounts);
         files(&mut container.secrets, &self.secrets, request::secret)?;
         files(&mut container.configs, &self.configs, request::config)
+    }
+
+    fn capabilities(&self, container: &mut ContainerSpec) {
+        let (added, dropped) = (capabilities(&self.cap_add), capabilities(&self.cap_drop));
+        if added.is_empty() && dropped.is_empty() {
+            // Another spelling alone replaces the tasks.
+            return;
+        }
+        for (own, asked) in [(&mut container.cap_add, &added), (&mut container.cap_drop, &dropped)] {
+            *own = if asked.iter().any(|name| name == RESET) { Vec::new() } else { capabilities(own) };
+        }
+        for name in dropped.iter().filter(|&name| name != RESET && !added.contains(name)) {
+            shift(name, &mut container.cap_add, &mut container.cap_drop);
+        }
+        for name in added.iter().filter(|&name| name != RESET) {
+            shift(name, &mut container.cap_drop, &mut container.cap_add);
+        }
     }
 
     fn privileges(&self, container: &mut ContainerSpec) -> Result<()> {
@@ -322,6 +335,15 @@ impl Edit {
         container.security_opt.extend(options);
         container.security_opt = privileges::settled(mem::take(&mut container.security_opt));
         Ok(())
+    }
+}
+
+/// Takes a capability one step, as docker does: between dropped and added lies that nothing is said of it.
+fn shift(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
+    let was_said = from.iter().any(|it| it == name);
+    from.retain(|it| it != name);
+    if !was_said || from.iter().any(|it| it == "ALL") {
+        add_missing(to, std::iter::once(name.to_owned()));
     }
 }
 
@@ -447,6 +469,10 @@ mod tests {
         }
     }
 
+    fn words(text: &str) -> Vec<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
     fn mount(target: &str) -> Mount {
         let mut mount = Mount { target: target.to_owned(), ..Mount::default() };
         mount.set_type(skep_cluster::api::MountType::Tmpfs);
@@ -489,7 +515,7 @@ mod tests {
         assert_eq!(spec.endpoint.unwrap().ports, [port(9090)]);
         assert_eq!(container.env, ["A=3", "C=4"]);
         assert_eq!(container.hosts, ["10.0.0.2 db", "10.0.0.3 db"]);
-        assert_eq!((container.cap_add.len(), container.cap_drop.len()), (1, 0));
+        assert_eq!((container.cap_add.len(), container.cap_drop.len()), (0, 0));
         assert_eq!(container.mounts, [mount("/a/")], "the same place");
     }
 
@@ -584,5 +610,21 @@ mod tests {
     #[test]
     fn the_last_value_of_a_variable_wins() {
         assert_eq!(overridden(["A=1", "B=2", "A=3"].map(str::to_owned)), ["A=3", "B=2"]);
+    }
+
+    #[test]
+    fn a_capability_is_taken_back_before_it_is_turned_round() {
+        let mut own = ContainerSpec::default();
+        for (add, drop, expected) in [
+            ("", "all", "/ALL"),
+            ("all", "", "/"),
+            ("kill", "kill chown", "CAP_KILL/CAP_CHOWN"),
+            ("reset bpf", "", "CAP_BPF/CAP_CHOWN"),
+            ("all", "reset", "CAP_BPF ALL/"),
+            ("", "bpf", "ALL/CAP_BPF"),
+        ] {
+            Edit { cap_add: words(add), cap_drop: words(drop), ..Edit::default() }.capabilities(&mut own);
+            assert_eq!(format!("{}/{}", own.cap_add.join(" "), own.cap_drop.join(" ")), expected);
+        }
     }
 }
