@@ -203,10 +203,8 @@ impl Edit {
         ports(&mut spec.endpoint.get_or_insert_default().ports, &self.ports)?;
         self.task(spec.task.get_or_insert_default())?;
         let after = self.after.added.iter().map(request::dependency).collect::<Result<Vec<_>>>()?;
-        spec.after.retain(|old| {
-            !self.after.removed.contains(&old.service) && !after.iter().any(|new| new.service == old.service)
-        });
-        spec.after.extend(after);
+        spec.after.retain(|old| !self.after.removed.contains(&old.service));
+        put(&mut spec.after, after, |old, new| old.service == new.service);
         if let Some(replicas) = self.replicas {
             match &mut spec.mode {
                 Some(service_spec::Mode::Replicated(mode)) => mode.replicas = replicas,
@@ -238,16 +236,12 @@ impl Edit {
         let (fewer, fewer_affinities) = request::preferences(&self.preferences.removed);
         let (more, more_affinities) = request::preferences(&self.preferences.added);
         list(&mut placement.spread, &Change { removed: fewer, added: more });
-        placement.affinities.retain(|old| {
-            !fewer_affinities.iter().chain(&more_affinities).any(|changed| changed.service == old.service)
-        });
-        placement.affinities.extend(more_affinities);
+        placement.affinities.retain(|old| !fewer_affinities.iter().any(|gone| gone.service == old.service));
+        put(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
         self.reserve(task)?;
         task.networks.retain(|attached| !self.networks.removed.contains(&attached.target));
-        for added in self.networks.added.iter().map(request::network) {
-            task.networks.retain(|attached| attached.target != added.target);
-            task.networks.push(added);
-        }
+        let networks = self.networks.added.iter().map(request::network).collect();
+        put(&mut task.networks, networks, |old, new| old.target == new.target);
         if self.force {
             task.force_update += 1;
         }
@@ -282,19 +276,14 @@ impl Edit {
         hosts(&mut container.hosts, &self.hosts);
         pairs(&mut container.sysctls, &self.sysctls);
         let ulimits: Vec<_> = self.ulimits.added.iter().map(request::ulimit).collect();
-        container.ulimits.retain(|limit| {
-            !self.ulimits.removed.contains(&limit.name) && !ulimits.iter().any(|added| added.name == limit.name)
-        });
-        container.ulimits.extend(ulimits);
+        container.ulimits.retain(|limit| !self.ulimits.removed.contains(&limit.name));
+        put(&mut container.ulimits, ulimits, |old, new| old.name == new.name);
         self.capabilities(container);
         self.privileges(container)?;
         let mounts = self.mounts.added.iter().map(request::mount).collect::<Result<Vec<_>>>()?;
         check::mounts(&mounts)?;
-        container.mounts.retain(|old| {
-            !self.mounts.removed.iter().any(|target| same_place(target, &old.target))
-                && !mounts.iter().any(|new| same_place(&new.target, &old.target))
-        });
-        container.mounts.extend(mounts);
+        container.mounts.retain(|old| !self.mounts.removed.iter().any(|target| same_place(target, &old.target)));
+        put(&mut container.mounts, mounts, |old, new| same_place(&old.target, &new.target));
         files(&mut container.secrets, &self.secrets, request::secret)?;
         files(&mut container.configs, &self.configs, request::config)
     }
@@ -318,10 +307,8 @@ impl Edit {
 
     fn privileges(&self, container: &mut ContainerSpec) -> Result<()> {
         let devices = self.devices.added.iter().map(request::mapped).collect::<Result<Vec<_>>>()?;
-        container.devices.retain(|old| {
-            !self.devices.removed.contains(&old.target) && !devices.iter().any(|new| new.target == old.target)
-        });
-        container.devices.extend(devices);
+        container.devices.retain(|old| !self.devices.removed.contains(&old.target));
+        put(&mut container.devices, devices, |old, new| old.target == new.target);
         if self.security_opt.added.is_empty() && self.security_opt.removed.is_empty() {
             // In another order they would be another container's.
             return Ok(());
@@ -379,12 +366,9 @@ fn files(
     read: impl Fn(&docker::FileReference) -> Result<BlobReference>,
 ) -> Result<()> {
     files.retain(|file| !change.removed.contains(&file.name));
-    for added in change.added.iter().map(read) {
-        let added = added?;
-        // The same one anew, with another owner or other permissions. Two different ones at one place are refused.
-        files.retain(|file| (&file.name, &file.target) != (&added.name, &added.target));
-        files.push(added);
-    }
+    let added = change.added.iter().map(read).collect::<Result<Vec<_>>>()?;
+    // The same one anew, with another owner or other permissions. Two different ones at one place are refused.
+    put(files, added, |old, new| old.name == new.name && old.target == new.target);
     Ok(())
 }
 
@@ -399,6 +383,15 @@ fn add_missing(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
         if !list.contains(&item) {
             list.push(item);
         }
+    }
+}
+
+/// What comes takes the very place of what it replaces, for the same reason.
+fn put<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
+    for new in added {
+        let place = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());
+        list.retain(|old| !is_same(old, &new));
+        list.insert(place, new);
     }
 }
 
@@ -439,14 +432,8 @@ fn ports(ports: &mut Vec<PortConfig>, change: &Change<docker::PortConfig, docker
     let read = |ports: &[docker::PortConfig]| ports.iter().map(request::port).collect::<Result<Vec<_>>>();
     let removed = read(&change.removed)?;
     ports.retain(|port| !removed.iter().any(|removed| means_port(removed, port)));
-    for added in read(&change.added)? {
-        ports.retain(|port| {
-            port.protocol != added.protocol
-                || port.target_port != added.target_port
-                || port.published_port != added.published_port
-        });
-        ports.push(added);
-    }
+    let which = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
+    put(ports, read(&change.added)?, |old, new| which(old) == which(new));
     Ok(())
 }
 
@@ -626,5 +613,23 @@ mod tests {
             Edit { cap_add: words(add), cap_drop: words(drop), ..Edit::default() }.capabilities(&mut own);
             assert_eq!(format!("{}/{}", own.cap_add.join(" "), own.cap_drop.join(" ")), expected);
         }
+    }
+
+    #[test]
+    fn what_is_added_again_keeps_its_place() {
+        let add = |name: &str, number: u32| {
+            let secret = docker::FileReference { secret_name: Some(name.to_owned()), ..Default::default() };
+            Edit {
+                secrets: Change { removed: Vec::new(), added: vec![secret] },
+                ports: Change { removed: Vec::new(), added: vec![published(number)] },
+                ..Edit::default()
+            }
+        };
+        let mut spec = ServiceSpec::default();
+        add("first", 1).apply(&mut spec).unwrap();
+        add("second", 2).apply(&mut spec).unwrap();
+        let before = spec.clone();
+        add("first", 1).apply(&mut spec).unwrap();
+        assert_eq!(spec, before);
     }
 }
