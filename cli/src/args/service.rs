@@ -312,7 +312,7 @@ pub(crate) struct Common {
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub stop_grace_period: Option<i64>,
     /// Signal to stop the container
-    #[arg(long, value_name = "string", value_parser = options::signal_name)]
+    #[arg(long, value_name = "string", value_parser = options::signal_name_or_none)]
     pub stop_signal: Option<String>,
     /// Time zone of the schedule, such as Europe/Berlin (default UTC)
     #[arg(long, value_name = "string")]

@@ -53,8 +53,10 @@ impl HealthFlags {
             Some(nanos) if nanos > 0 && nanos < 1_000_000 => Err(format!("{flag} cannot be less than 1ms")),
             value => Ok(value.unwrap_or(0)),
         };
+        // An empty command would always succeed.
+        let command = self.health_cmd.iter().filter(|command| !command.is_empty());
         Ok(Some(HealthCheck {
-            test: self.health_cmd.iter().flat_map(|command| ["CMD-SHELL".to_owned(), command.clone()]).collect(),
+            test: command.flat_map(|command| ["CMD-SHELL".to_owned(), command.clone()]).collect(),
             interval_ns: checked(self.health_interval, "--health-interval")?,
             timeout_ns: checked(self.health_timeout, "--health-timeout")?,
             retries: self.health_retries.unwrap_or(0),

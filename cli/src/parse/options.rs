@@ -82,6 +82,11 @@ pub(crate) fn signal_name(text: &str) -> Result<String, SignalError> {
     signal::parse(text).map(|_| text.to_owned())
 }
 
+/// `--stop-signal` of a service; none leads back to the image's.
+pub(crate) fn signal_name_or_none(text: &str) -> Result<String, SignalError> {
+    if text.is_empty() { Ok(String::new()) } else { signal_name(text) }
+}
+
 /// A name of a program that can stand in any shell's script as it is.
 pub(crate) fn program_name(text: &str) -> Result<String, String> {
     match names::is_restricted(text) {

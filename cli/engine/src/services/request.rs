@@ -522,15 +522,18 @@ pub(super) fn mapped(given: &DeviceMapping) -> Result<Device> {
     Ok(Device { source, target: wanted.target, permissions: wanted.permissions })
 }
 
-/// In a health check, nought says nothing: it is the image's, or the default.
+/// In a health check, nought and no command stand for the image's, or the default.
 fn health_check(check: &mut HealthCheck, given: &HealthConfig) {
-    replace(&mut check.test, given.test.as_ref().filter(|test| !test.is_empty()));
-    let set = |field: &mut i64, given: Option<i64>| replace(field, given.filter(|value| *value != 0).as_ref());
-    set(&mut check.interval_ns, given.interval);
-    set(&mut check.timeout_ns, given.timeout);
-    set(&mut check.start_period_ns, given.start_period);
-    set(&mut check.start_interval_ns, given.start_interval);
-    if let Some(retries) = given.retries.filter(|retries| *retries > 0) {
+    // Who says how to check wants a check.
+    if check.test.first().is_some_and(|word| word == "NONE") {
+        check.test.clear();
+    }
+    replace(&mut check.test, given.test.as_ref());
+    replace(&mut check.interval_ns, given.interval.as_ref());
+    replace(&mut check.timeout_ns, given.timeout.as_ref());
+    replace(&mut check.start_period_ns, given.start_period.as_ref());
+    replace(&mut check.start_interval_ns, given.start_interval.as_ref());
+    if let Some(retries) = given.retries.filter(|retries| *retries >= 0) {
         check.retries = u32::try_from(retries).unwrap_or(u32::MAX);
     }
 }

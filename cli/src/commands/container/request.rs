@@ -244,7 +244,7 @@ pub(crate) fn security_options(given: &[String]) -> Result<Vec<String>> {
 }
 
 /// A health check as docker's request has it.
-pub(crate) fn health_config(spec: HealthCheck) -> HealthConfig {
+fn health_config(spec: HealthCheck) -> HealthConfig {
     HealthConfig {
         test: Some(spec.test),
         interval: Some(spec.interval_ns),

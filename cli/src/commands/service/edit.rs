@@ -139,4 +139,11 @@ mod tests {
         assert_eq!(asked, nothing);
         assert_eq!(Edit { set: ServiceSpec::default(), ..edit }, Edit::default());
     }
+
+    #[test]
+    fn what_is_emptied_differs_from_what_is_not_named() {
+        let edit = read("skep service update --health-cmd= --health-retries 0 --stop-signal= web");
+        let asked = serde_json::to_value(edit.set.task_template.container_spec).unwrap();
+        assert_eq!(asked, serde_json::json!({"Healthcheck": {"Test": [], "Retries": 0}, "StopSignal": ""}));
+    }
 }

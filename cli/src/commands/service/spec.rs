@@ -12,7 +12,7 @@ use skep_engine::docker::service::{
 use skep_engine::docker::{Empty, create};
 
 use crate::args::service::{Common, Create, RollbackFlags, UpdateFlags};
-use crate::commands::container::request::{device, health_config, security_options};
+use crate::commands::container::request::{device, security_options};
 use crate::parse::env;
 use crate::parse::network::NetworkSpec;
 
@@ -193,7 +193,15 @@ fn container(container: &mut ContainerSpec, flags: &Common) -> Result<()> {
     container.shm_size = flags.shm_size;
     container.oom_score_adj = flags.oom_score_adj;
     container.stop_grace_period = flags.stop_grace_period;
-    container.healthcheck = said(flags.health.spec())?.map(health_config);
+    let health = &flags.health;
+    container.healthcheck = said(health.spec())?.map(|check| create::HealthConfig {
+        test: (health.no_healthcheck || health.health_cmd.is_some()).then_some(check.test),
+        interval: health.health_interval,
+        timeout: health.health_timeout,
+        start_period: health.health_start_period,
+        start_interval: health.health_start_interval,
+        retries: health.health_retries,
+    });
     Ok(())
 }
 

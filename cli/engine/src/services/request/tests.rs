@@ -288,3 +288,12 @@ fn capabilities_are_kept_as_they_are_spelled() {
     let kept = read(asked).unwrap().task.unwrap().container.unwrap();
     assert_eq!([kept.cap_add, kept.cap_drop].concat(), ["sys_time", "all"]);
 }
+
+#[test]
+fn a_health_check_can_be_left_to_the_image_again() {
+    for (word, test) in [("NONE", None), ("CMD", Some(Vec::new()))] {
+        let mut check = HealthCheck { test: vec![word.to_owned()], start_period_ns: 7, ..HealthCheck::default() };
+        health_check(&mut check, &HealthConfig { test, start_period: Some(0), ..HealthConfig::default() });
+        assert_eq!(check, HealthCheck::default());
+    }
+}
