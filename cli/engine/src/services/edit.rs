@@ -8,7 +8,7 @@ use std::mem;
 
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{
-    BlobReference, ContainerSpec, GetNetworkRequest, PortConfig, ServiceSpec, TaskSpec, service_spec,
+    BlobReference, ContainerSpec, GetNetworkRequest, PortConfig, Service, ServiceSpec, TaskSpec, service_spec,
 };
 use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_common::mount_point::same_place;
@@ -116,7 +116,10 @@ impl Swarm {
     /// [`crate::ErrorKind::BadArgument`] for what cannot be, such as two new mounts at one place, or a number of tasks
     /// where the nodes say how many there are; [`crate::ErrorKind::NotSupported`] for what skep cannot do;
     /// [`crate::ErrorKind::NotFound`] for a network to be removed that is not there.
-    pub(super) async fn apply(&self, edit: &Edit, spec: &mut ServiceSpec) -> Result<Vec<String>> {
+    pub(super) async fn apply(&self, edit: &Edit, service: &Service, spec: &mut ServiceSpec) -> Result<Vec<String>> {
+        if let (Some(asked), Some(given)) = (&mut spec.endpoint, &service.endpoint) {
+            edit.number_removed(&mut asked.ports, &given.ports)?;
+        }
         let mut edit = edit.clone();
         let mut missing = edit.missing(spec)?;
         for name in edit.networks.removed.clone() {
@@ -146,6 +149,19 @@ impl Edit {
     /// The image that it names, which has to be looked up.
     pub(super) fn image(&self) -> Option<&str> {
         self.set.task_template.container_spec.as_ref()?.image.as_deref()
+    }
+
+    /// A port that is to go may be named by the number that the swarm has chosen for it, as lists show it.
+    fn number_removed(&self, asked: &mut [PortConfig], given: &[PortConfig]) -> Result<()> {
+        for removed in &self.ports.removed {
+            let removed = request::port(removed)?;
+            for (asked, given) in asked.iter_mut().zip(given) {
+                if means_port(asked, given) && means_port(&removed, given) {
+                    asked.published_port = given.published_port;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// What is to be removed and is not there, in words; networks aside.
@@ -315,9 +331,11 @@ impl Edit {
         }
         let options = self.security_opt.added.iter().map(|option| security_option(option));
         let options = options.collect::<Result<Vec<_>>>()?;
+        // The parts of an SELinux label stand side by side.
+        let is_part = |option: &str| option.starts_with("label=") && option.contains(':');
         container.security_opt.retain(|old| {
             !self.security_opt.removed.iter().any(|removed| means_option(removed, old))
-                && !options.iter().any(|new| subject(new) == subject(old))
+                && !options.iter().any(|new| subject(new) == subject(old) && !(is_part(new) && is_part(old)))
         });
         container.security_opt.extend(options);
         container.security_opt = privileges::settled(mem::take(&mut container.security_opt));
@@ -352,7 +370,8 @@ fn means_port(removed: &PortConfig, port: &PortConfig) -> bool {
 }
 
 fn means_option(removed: &str, option: &str) -> bool {
-    removed == option || removed == subject(option)
+    let as_stored = privileges::settled(security_option(removed).into_iter().collect());
+    removed == option || removed == subject(option) || as_stored.iter().any(|it| it == option)
 }
 
 /// What a security option is about: what stands before its `=`.
@@ -631,5 +650,24 @@ mod tests {
         let before = spec.clone();
         add("first", 1).apply(&mut spec).unwrap();
         assert_eq!(spec, before);
+    }
+
+    #[test]
+    fn what_is_meant_goes_and_nothing_beside_it() {
+        let edit = Edit {
+            security_opt: Change { removed: words("no-new-privileges:true"), added: words("label=type:new") },
+            ports: Change { removed: vec![published(30001)], added: Vec::new() },
+            ..Edit::default()
+        };
+        let mut own = ContainerSpec {
+            security_opt: words("label=level:s0 label=type:old no-new-privileges"),
+            ..ContainerSpec::default()
+        };
+        edit.container(&mut own).unwrap();
+        assert_eq!(own.security_opt, ["label=level:s0", "label=type:new"]);
+        let mut asked = vec![port(0), port(0)];
+        edit.number_removed(&mut asked, &[port(30000), port(30001)]).unwrap();
+        ports(&mut asked, &edit.ports).unwrap();
+        assert_eq!(asked, [port(0)]);
     }
 }

@@ -248,7 +248,7 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Vec<String>> {
         let present = spec.clone();
-        let missing = self.apply(edit, spec).await?;
+        let missing = self.apply(edit, service, spec).await?;
         if let Some(service_spec::Mode::Replicated(mode)) = &mut spec.mode
             && spec.autoscale.is_none()
             && !edit.scales()

@@ -44,8 +44,8 @@ pub(crate) fn of_flags(args: &Update) -> Result<Edit> {
             removed: args.host_rm.iter().map(|text| removed_host(text)).collect(),
             added: args.host_add.iter().map(|(name, address)| host(name, address)).collect(),
         },
-        sysctls: pairs(&args.sysctl_rm, &args.sysctl_add),
-        ulimits: Change { removed: args.ulimit_rm.clone(), added: args.ulimit_add.iter().map(spec::ulimit).collect() },
+        sysctls: pairs(&names(&args.sysctl_rm), &args.sysctl_add),
+        ulimits: Change { removed: names(&args.ulimit_rm), added: args.ulimit_add.iter().map(spec::ulimit).collect() },
         cap_add: args.common.cap_add.clone(),
         cap_drop: args.common.cap_drop.clone(),
         devices: Change {
@@ -72,6 +72,11 @@ fn list(removed: &[String], added: &[String]) -> Change<String, String> {
 
 fn pairs(removed: &[String], added: &[String]) -> Change<String, (String, String)> {
     Change { removed: removed.to_vec(), added: env::pairs(added).into_iter().collect() }
+}
+
+/// Of `NAME` or `NAME=VALUE`, where docker takes both.
+fn names(given: &[String]) -> Vec<String> {
+    env::pairs(given).into_keys().collect()
 }
 
 fn ports(ports: &[Ports]) -> Vec<PortConfig> {
@@ -145,5 +150,11 @@ mod tests {
         let edit = read("skep service update --health-cmd= --health-retries 0 --stop-signal= web");
         let asked = serde_json::to_value(edit.set.task_template.container_spec).unwrap();
         assert_eq!(asked, serde_json::json!({"Healthcheck": {"Test": [], "Retries": 0}, "StopSignal": ""}));
+    }
+
+    #[test]
+    fn sysctls_and_ulimits_go_as_they_came() {
+        let edit = read("skep service update --sysctl-rm net.a=1 --sysctl-rm net.b --ulimit-rm core=1:2 web");
+        assert_eq!([edit.sysctls.removed, edit.ulimits.removed].concat(), ["net.a", "net.b", "core"]);
     }
 }
