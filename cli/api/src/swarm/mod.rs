@@ -7,6 +7,7 @@ mod blobs;
 mod cluster;
 mod logs;
 mod nodes;
+mod older;
 mod services;
 mod tasks;
 

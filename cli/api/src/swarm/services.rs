@@ -12,7 +12,7 @@ use skep_engine::services::image::Pinning;
 use skep_engine::services::{ListServices, drop_unheeded, insert_defaults};
 use skep_image::PullOptions;
 
-use super::{Seen, logs};
+use super::{Seen, logs, older};
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::images::options;
@@ -164,6 +164,12 @@ async fn update(
         let pinning = Pinning { with_previous_auth, ..pinning(api, &registries) };
         name_builtin_networks(&node, &mut spec).await;
         let unheeded = drop_unheeded(&mut spec);
+        if api < older::COMPLETE
+            && let Some(container) = &mut spec.task_template.container_spec
+        {
+            let told = swarm.service(&id).await?.spec.task_template.container_spec;
+            older::keep(api, container, told.unwrap_or_default());
+        }
         let changed = swarm.update_service(&id, version, &spec, &registries, pinning).await?;
         warnings = Some([changed.warnings, unheeded].concat()).filter(|warnings| !warnings.is_empty());
     }

@@ -1,0 +1,67 @@
+//! What older versions of the API have no words for: their clients write a service back without it, and it stays.
+
+use skep_engine::docker::mount::Mount;
+use skep_engine::docker::service::ContainerSpec;
+
+use crate::version::Version;
+
+/// The first version that has all of it.
+pub(super) const COMPLETE: Version = Version(48);
+
+/// Fills in from what was told what a client of that version cannot have meant to take away.
+pub(super) fn keep(version: Version, asked: &mut ContainerSpec, told: ContainerSpec) {
+    if version < Version(46) {
+        asked.oom_score_adj = asked.oom_score_adj.or(told.oom_score_adj);
+    }
+    if version < Version(44)
+        && let (Some(asked), Some(told)) = (&mut asked.healthcheck, told.healthcheck)
+    {
+        asked.start_interval = asked.start_interval.or(told.start_interval);
+    }
+    for told in told.mounts.into_iter().flatten() {
+        let mut mounts = asked.mounts.iter_mut().flatten();
+        if let Some(asked) =
+            mounts.find(|it| it.kind == told.kind && it.source == told.source && it.target == told.target)
+        {
+            keep_of_mount(version, asked, told);
+        }
+    }
+}
+
+fn keep_of_mount(version: Version, asked: &mut Mount, told: Mount) {
+    let bind = told.bind_options.unwrap_or_default();
+    if version < Version(42) && bind.create_mountpoint == Some(true) {
+        asked.bind_options.get_or_insert_default().create_mountpoint.get_or_insert(true);
+    }
+    if version < Version(45)
+        && let Some(subpath) = told.volume_options.and_then(|options| options.subpath)
+    {
+        asked.volume_options.get_or_insert_default().subpath.get_or_insert(subpath);
+    }
+    if version < COMPLETE && asked.image_options.is_none() {
+        asked.image_options = told.image_options;
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_who_knows_of_something_takes_it_away() {
+        let told = json!({
+            "OomScoreAdj": 5, "Healthcheck": {"StartInterval": 7},
+            "Mounts": [{"Source": "data", "Target": "/a", "VolumeOptions": {"Subpath": "own"}}],
+        });
+        let written = json!({"Healthcheck": {}, "Mounts": [{"Source": "data", "Target": "/a"}]});
+        let [told, written] = [told, written].map(|spec| from_value::<ContainerSpec>(spec).unwrap());
+        for (version, expected) in [(Version(41), &told), (Version(46), &written)] {
+            let mut asked = written.clone();
+            keep(version, &mut asked, told.clone());
+            assert_eq!(&asked, expected);
+        }
+    }
+}
