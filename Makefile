@@ -74,7 +74,7 @@ check: ## format, lints, documentation, licences; changes nothing
 	@if $(CARGO) deny --version >/dev/null 2>&1; then $(CARGO) deny check; \
 	else echo "cargo-deny is not installed here: the licences are looked at by a test of the tests crate only"; fi
 
-bench: build ## against docker, podman, crun and runc, and what is promised; a part, soon: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, api
+bench: build ## against docker, podman, crun and runc, and what is promised; a part, soon: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, churn, api
 	$(CARGO) build --locked -p skep-tests --bin skep-bench
 	$(BUILD) -p skep-cli -p skep-engine -p skep-net --example writes --example changes
 	@# As users have it: more of a file is in memory as long as it is where the linker has written it.

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use crate::lab::{Node, words};
-use crate::sweep;
+use crate::lab::{Lab, Node, words};
+use crate::{swarm, sweep, wait_until};
 
 /// What the name of a container's link outside of the container begins with.
 const LINK_PREFIX: &str = "skv";
@@ -88,6 +89,56 @@ pub fn told(node: &Node) -> BTreeSet<String> {
         }
     }
     told
+}
+
+/// Forms a swarm of a lab of three nodes, makes so many published services of three tasks each, and removes them.
+///
+/// # Panics
+/// When a command fails, or the kernel is not [`told`] the same in the end as before them.
+pub fn none_of_services(lab: &Lab, count: usize) {
+    let one = lab.node(1);
+    swarm::form(lab, 1);
+    one.skep(&["network", "create", "-d", "overlay", "--ipv6", "--subnet", "10.40.0.0/16", "app"]).ok();
+    // Holds the network on every node.
+    let create = ["service", "create", "-d", "--network", "app", "--name"];
+    one.skep(&[&create[..], &["stays", "--mode", "global", "busybox", "sleep", "100000"]].concat()).ok();
+    swarm::wait_running(one, "stays", 3);
+    for node in &lab.nodes {
+        // What is found by name is in the kernel already.
+        let container = swarm::container_of(node, "stays");
+        wait_until(Duration::from_secs(30), &format!("{} to know all tasks", node.name), || {
+            let tasks = swarm::lookup(node, &container, "tasks.stays");
+            (tasks.len() == 3).then_some(()).ok_or(format!("{tasks:?}"))
+        });
+    }
+    let told = || lab.nodes.iter().map(told).collect::<Vec<BTreeSet<String>>>();
+    let mut before = told();
+    wait_until(Duration::from_secs(30), "the nodes to know each other", || {
+        let known = std::mem::replace(&mut before, told());
+        (known == before).then_some(()).ok_or("it changes still".to_owned())
+    });
+    let names: Vec<String> = (0..count).map(|number| format!("s{number}")).collect();
+    for (name, port) in names.iter().zip(8001..) {
+        let port = format!("{port}:80");
+        one.skep(&[&create[..], &[name, "--replicas", "3", "-p", &port, "busybox", "sleep", "100000"]].concat()).ok();
+    }
+    for name in &names {
+        swarm::wait_running(one, name, 3);
+    }
+    assert!(told().iter().zip(&before).all(|(now, before)| now.difference(before).count() > count));
+    one.skep(&names.iter().fold(vec!["service", "rm"], |mut words, name| {
+        words.push(name);
+        words
+    }))
+    .ok();
+    wait_until(Duration::from_secs(60 + count as u64), "everything to be gone", || {
+        let differences: Vec<String> = told()
+            .iter()
+            .zip(&before)
+            .flat_map(|(now, before)| now.symmetric_difference(before).cloned().collect::<Vec<_>>())
+            .collect();
+        differences.is_empty().then_some(()).ok_or(format!("{differences:#?}"))
+    });
 }
 
 /// The names of the links in the node's own network namespace.

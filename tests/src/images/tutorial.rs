@@ -23,6 +23,7 @@ const NGINX_CONF: &str = "user www-data;\nworker_processes 1;\npid /run/nginx.pi
     http {\n  include mime.types;\n  default_type text/plain;\n  access_log /dev/stdout;\n  keepalive_timeout 0;\n\
     \x20 server {\n    listen 80;\n    root /usr/share/nginx/html;\n    add_header X-Served-By $hostname;\n\
     \x20   location = /client { return 200 \"$remote_addr\\n\"; }\n\
+    \x20   location = /usual { keepalive_timeout 75s; return 200 \"\"; }\n\
     \x20   location = /lasting { keepalive_timeout 60s; keepalive_requests 100000000; return 200 \"\"; }\n\
     \x20   location = /host { return 200 \"$hostname\\n\"; }\n  }\n}\n";
 

@@ -5,55 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use skep_tests::program::tool;
-use skep_tests::{Lab, Node, leaks, swarm, wait_until};
+use skep_tests::{Lab, Node, leaks, wait_until};
 
 #[test]
 fn services_that_come_and_go_leave_nothing_in_the_kernel() {
-    const SERVICES: usize = 6;
-    let lab = Lab::new(3).unwrap();
-    let one = lab.node(1);
-    swarm::form(&lab, 1);
-    one.skep(&["network", "create", "-d", "overlay", "--ipv6", "app"]).ok();
-    // Holds the network on every node.
-    let create = ["service", "create", "-d", "--network", "app", "--name"];
-    one.skep(&[&create[..], &["stays", "--mode", "global", "busybox", "sleep", "100000"]].concat()).ok();
-    swarm::wait_running(one, "stays", 3);
-    for node in &lab.nodes {
-        // What is found by name is in the kernel already.
-        let container = swarm::container_of(node, "stays");
-        wait_until(Duration::from_secs(30), &format!("{} to know all tasks", node.name), || {
-            let tasks = swarm::lookup(node, &container, "tasks.stays");
-            (tasks.len() == 3).then_some(()).ok_or(format!("{tasks:?}"))
-        });
-    }
-    let told = || lab.nodes.iter().map(leaks::told).collect::<Vec<BTreeSet<String>>>();
-    let mut before = told();
-    wait_until(Duration::from_secs(30), "the nodes to know each other", || {
-        let known = std::mem::replace(&mut before, told());
-        (known == before).then_some(()).ok_or("it changes still".to_owned())
-    });
-    let names: Vec<String> = (0..SERVICES).map(|number| format!("s{number}")).collect();
-    for (name, port) in names.iter().zip(8001..) {
-        let port = format!("{port}:80");
-        one.skep(&[&create[..], &[name, "--replicas", "3", "-p", &port, "busybox", "sleep", "100000"]].concat()).ok();
-    }
-    for name in &names {
-        swarm::wait_running(one, name, 3);
-    }
-    assert!(told().iter().zip(&before).all(|(now, before)| now.difference(before).count() > SERVICES));
-    one.skep(&names.iter().fold(vec!["service", "rm"], |mut words, name| {
-        words.push(name);
-        words
-    }))
-    .ok();
-    wait_until(Duration::from_secs(60), "everything to be gone", || {
-        let differences: Vec<String> = told()
-            .iter()
-            .zip(&before)
-            .flat_map(|(now, before)| now.symmetric_difference(before).cloned().collect::<Vec<_>>())
-            .collect();
-        differences.is_empty().then_some(()).ok_or(format!("{differences:#?}"))
-    });
+    leaks::none_of_services(&Lab::new(3).unwrap(), 6);
 }
 
 /// Every file and directory below `directory`, but for the journal, which goes on in another file when it is long.

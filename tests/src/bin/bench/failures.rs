@@ -33,7 +33,8 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     Ok(())
 }
 
-fn print(what: &str, mut times: Vec<Duration>, promised: &str) {
+/// The median and the worst, beside what is promised.
+pub(crate) fn print(what: &str, mut times: Vec<Duration>, promised: &str) {
     times.sort();
     let (Some(median), Some(worst)) = (times.get(times.len() / 2), times.last()) else { return };
     let (median, worst) = (median.as_secs_f64(), worst.as_secs_f64());

@@ -9,6 +9,7 @@
 #![allow(clippy::print_stdout, reason = "this is a program for people")]
 
 mod api;
+mod churn;
 mod containers;
 mod contender;
 mod failures;
@@ -34,7 +35,7 @@ use contender::Contender;
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
 /// What can be measured by itself: its name, who does it, and in how many rounds unless somebody says otherwise.
-const PARTS: [Part; 10] = [
+const PARTS: [Part; 11] = [
     ("containers", containers::measure, 15),
     ("images", images::measure, 5),
     ("peers", peers::measure, 5),
@@ -44,6 +45,7 @@ const PARTS: [Part; 10] = [
     ("changes", changes, 1),
     ("stacks", stacks::measure, 5),
     ("traffic", traffic::measure, 5),
+    ("churn", churn::measure, 3),
     ("api", api::measure, 9),
 ];
 

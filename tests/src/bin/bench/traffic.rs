@@ -36,7 +36,8 @@ const STARTED: Duration = Duration::from_secs(600);
 const QUESTIONS: u32 = 10_000;
 /// Where br_netfilter is loaded, or built in, this is 1 in every new namespace.
 const BRIDGED_TO_RULES: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
-const RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
+/// Where a container asks for names.
+pub(crate) const RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 
 /// A way to the server.
 struct Way {
@@ -182,7 +183,7 @@ fn by_hand(node: &Node, other: &Node) -> Result<()> {
 }
 
 /// Where a container's network is.
-fn namespace_of(node: &Node, container: &str) -> Namespace {
+pub(crate) fn namespace_of(node: &Node, container: &str) -> Namespace {
     let id = node.skep(&["inspect", "--format", "{{.Id}}", container]).ok();
     let net = node.run_root.join("netns").join(id.get(..12).unwrap_or_default());
     Namespace { net, uts: node.namespace.uts.clone() }

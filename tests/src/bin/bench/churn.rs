@@ -1,0 +1,130 @@
+//! What clients feel and what nodes keep while tasks come and go, at rates and in numbers for which tests have no time.
+
+use std::net::{Ipv4Addr, TcpStream};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use skep_tests::namespace::Namespace;
+use skep_tests::program::start;
+use skep_tests::{Lab, dns, leaks, swarm, wait_until};
+
+use crate::failures::print;
+use crate::services::make_services;
+use crate::traffic::{RESOLVER, namespace_of};
+
+const NODES: u8 = 3;
+const LIMIT: Duration = Duration::from_secs(60);
+/// Services whose names and addresses are watched while a node is cut off.
+const WATCHED: usize = 10;
+/// Services that are made and removed.
+const MANY: usize = 500;
+/// Pages of the lab's nginx, and how it treats their connections.
+const PAGES: [(&str, &str); 3] = [
+    ("", "a connection for each request"),
+    ("usual", "connections of 1,000 requests, as nginx has them"),
+    ("lasting", "connections that outlast --stop-drain"),
+];
+
+/// Prints the requests that fail during changes, how long entries are stale in `rounds` partitions, and what many services leave.
+pub(crate) fn measure(rounds: usize) -> Result<()> {
+    requests()?;
+    partitions(rounds)?;
+    let begun = Instant::now();
+    leaks::none_of_services(&Lab::new(NODES)?, MANY);
+    println!("{MANY} services of three tasks have left nothing, after {:.0?}", begun.elapsed());
+    Ok(())
+}
+
+/// `wrk` asks each node for another page, through an update, a scale-down and a drain.
+fn requests() -> Result<()> {
+    let lab = Lab::new(NODES)?;
+    let manager = lab.node(1);
+    swarm::form(&lab, 1);
+    let create = ["service", "create", "--name", "web", "--replicas", "6", "-p", "8080:80"];
+    // Who runs is not yet listening.
+    let health = ["--health-cmd", "grep -q :0050 /proc/net/tcp", "--health-interval", "500ms"];
+    manager.skep(&[&create[..], &health, &["nginx"]].concat()).ok();
+    swarm::wait_answers(&lab, 8080, 6);
+    let mut loads = Vec::new();
+    for (node, (page, _)) in lab.nodes.iter().zip(PAGES) {
+        let url = format!("http://{}/{page}", node.at(8080));
+        loads.push(start(lab.switch.command().args(["wrk", "-t1", "-c8", "-d10m", &url]))?);
+    }
+    manager.skep(&["service", "update", "--force", "--update-monitor", "0s", "web"]).ok();
+    manager.skep(&["service", "scale", "web=3"]).ok();
+    manager.skep(&["node", "update", "--availability", "drain", &lab.node(2).name]).ok();
+    wait_until(LIMIT, "the node to be empty", || {
+        let left = swarm::containers(lab.node(2));
+        left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+    });
+    println!("through an update, a scale-down and a drain; it is promised that no request fails:");
+    for (load, (_, name)) in loads.into_iter().zip(PAGES) {
+        kill(Pid::from_raw(load.pid().try_into()?), Signal::SIGINT)?;
+        let said = load.finish(LIMIT)?.success()?;
+        let (count, _) = said.lines().find_map(|line| line.split_once(" in ")).context("wrk tells no count")?;
+        let failed: String = said.lines().filter(|line| line.contains("errors") || line.contains("Non-2xx")).collect();
+        println!("  {name}: {}; {}", count.trim(), if failed.is_empty() { "none failed" } else { failed.trim() });
+    }
+    Ok(())
+}
+
+/// From the moment when the manager shows a node as down, or as ready again, to that when no node leads to its former tasks.
+fn partitions(rounds: usize) -> Result<()> {
+    let (mut cut, mut healed) = (Vec::new(), Vec::new());
+    for _ in 0..rounds {
+        let lab = Lab::new(NODES)?;
+        let (manager, lost) = (lab.node(1), lab.node(NODES.into()));
+        swarm::form(&lab, 1);
+        manager.skep(&["network", "create", "-d", "overlay", "--attachable", "app"]).ok();
+        make_services(&lab.nodes[..1], WATCHED, |number| format!("--name s{number} --network app --replicas 3 nginx"))?;
+        for number in 0..WATCHED {
+            swarm::wait_running(manager, &format!("s{number}"), NODES.into());
+        }
+        let address = |task: &String| {
+            lost.skep(&["inspect", "-f", "{{.NetworkSettings.Networks.app.IPAddress}}", task]).ok().trim().parse()
+        };
+        let former = swarm::containers(lost).iter().map(address).collect::<Result<Vec<Ipv4Addr>, _>>()?;
+        ensure!(!former.is_empty(), "{} has no tasks to lose", lost.name);
+        let mut clients = Vec::new();
+        for node in &lab.nodes {
+            node.skep(&["run", "-d", "--name", "client", "--network", "app", "busybox", "sleep", "1000"]).ok();
+            clients.push(namespace_of(node, "client"));
+        }
+        until_fresh(&clients, &[]);
+        lost.partition()?;
+        swarm::wait_status(manager, &lost.name, "Down");
+        cut.push(until_fresh(&clients[..clients.len() - 1], &former));
+        lost.heal()?;
+        swarm::wait_status(manager, &lost.name, "Ready");
+        healed.push(until_fresh(&clients, &former));
+    }
+    print("node down, to no stale name or backend", cut, "2 s");
+    print("node ready again, to the same", healed, "2 s");
+    Ok(())
+}
+
+fn until_fresh(clients: &[Namespace], former: &[Ipv4Addr]) -> Duration {
+    let begun = Instant::now();
+    for client in clients {
+        wait_until(LIMIT, "names and virtual addresses to be fresh", || {
+            let former = former.to_vec();
+            let all = client.inside(move || (0..WATCHED).try_for_each(|number| fresh(&format!("s{number}"), &former)));
+            all.map_err(|error| format!("{error:#}"))
+        });
+    }
+    begun.elapsed()
+}
+
+/// Fails if the service's name leads to a `former` task, or its virtual address to one that does not answer.
+fn fresh(service: &str, former: &[Ipv4Addr]) -> Result<()> {
+    let tasks = dns::ask_udp(RESOLVER, &format!("tasks.{service}"))?.addresses;
+    ensure!(!tasks.iter().any(|task| former.contains(task)), "{service} has {tasks:?}");
+    let address = *dns::ask_udp(RESOLVER, service)?.addresses.first().context("no virtual address")?;
+    // Once round all that it may have: its tasks, and a former one.
+    for _ in 0..=NODES {
+        TcpStream::connect_timeout(&(address, 80).into(), Duration::from_millis(100))?;
+    }
+    Ok(())
+}
