@@ -6,6 +6,7 @@
 //! ROOT/networks/.checksums       there once something below the overlays was found to spoil checksums
 //! RUN_ROOT/net/sandboxes/<id>.json   what each container asked for and got
 //! RUN_ROOT/net/known.json        what one list has read of them, for the next
+//! RUN_ROOT/net/landmarks.json    by what a command tells that nothing is damaged
 //! RUN_ROOT/net/node.json         the node intent applied last; node.amended: the endpoints that have changed since
 //! RUN_ROOT/net/outcomes.json     what has become of each of the swarm's networks, for who waits for one
 //! RUN_ROOT/net/forwarding        there once forwarding was switched on for containers; -ipv6: that of IPv6
@@ -90,6 +91,10 @@ impl NetPaths {
 
     pub(crate) fn known(&self) -> PathBuf {
         self.run_root.join("net/known.json")
+    }
+
+    pub(crate) fn landmarks(&self) -> PathBuf {
+        self.run_root.join("net/landmarks.json")
     }
 
     pub(crate) fn node(&self) -> PathBuf {

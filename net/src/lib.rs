@@ -38,6 +38,7 @@ mod intent;
 mod ipam;
 mod ipv6;
 mod ipvs;
+mod landmarks;
 mod legacy;
 mod linux;
 mod mend;

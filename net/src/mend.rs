@@ -1,15 +1,15 @@
 //! What others have taken from containers that run is put back by whoever comes next: without an agent nobody else does.
 //!
 //! Called by `connect` where it plans the shared rules whole, which looks at the links, and by `cli/engine` for every command, which
-//! only asks whether there are rules. Invariant: that it fails is no reason to fail what somebody really wants.
-
-use std::collections::BTreeSet;
+//! goes by [`Landmarks`]. Invariant: that it fails is no reason to fail what somebody really wants.
 
 use skep_common::error::chain_of;
+use skep_common::files::load;
 
 use crate::error::Result;
+use crate::landmarks::{self, Landmarks};
 use crate::linux::Linux;
-use crate::model::{Layer, Place, Plan};
+use crate::model::{Layer, Place, Plan, Scope};
 use crate::net::Net;
 use crate::netlink::{NetlinkSocket, Protocol};
 use crate::netns::outside_of_event_loops;
@@ -17,27 +17,30 @@ use crate::nft::table;
 use crate::node::Vigil;
 use crate::results::NodeReport;
 use crate::state::{SandboxRecord, State};
-use crate::{firewalld, names, observe, plan};
+use crate::{diff, firewalld, observe, plan};
 
 impl Net {
-    /// Puts back the rules of containers that run, if somebody has flushed all there were (`systemctl restart nftables`).
-    /// Costs one question to the kernel, and without containers not even that.
+    /// Puts back the rules of containers that run, if somebody has flushed all there were (`systemctl restart nftables`); outside of a
+    /// swarm also single ones, and the host's links and addresses. Reads no record unless something has changed.
     pub fn restore_rules(&self) {
         // An ordinary user's are in a network of his own.
         if self.uplink.is_none()
-            && self.may_have_lost_rules()
+            && self.record_names().is_ok_and(|names| !names.is_empty())
+            && self.may_be_damaged()
             && let Err(failure) = outside_of_event_loops(|| self.restore_rules_now())
         {
-            tracing::warn!(error = chain_of(&failure), "the rules of containers are gone");
+            tracing::warn!(error = chain_of(&failure), "the networks of containers may be damaged");
         }
     }
 
-    /// Whether there are containers and no rules, which some of them do not need.
-    fn may_have_lost_rules(&self) -> bool {
-        let has_containers = self.record_names().is_ok_and(|names| !names.is_empty());
+    /// Whether there are no rules, which some containers do not need, or something is not as it was noted.
+    fn may_be_damaged(&self) -> bool {
+        let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
+        let has_changed = |noted: Landmarks| noted.generation != table::generation(&socket) || !noted.stand();
         // A table that is flushed stays. This chain is short, and never empty where a bridge is in use.
-        let has_rules = || table::has_rules(&NetlinkSocket::open(Protocol::Netfilter)?, Layer::default(), plan::GUARD);
-        has_containers && has_rules().is_ok_and(|has_rules| !has_rules)
+        table::has_rules(&socket, Layer::default(), plan::GUARD).is_ok_and(|has_rules| !has_rules)
+            || !self.paths.node().exists()
+                && load::<Landmarks>(&self.paths.landmarks()).ok().flatten().is_some_and(has_changed)
     }
 
     fn restore_rules_now(&self) -> Result<()> {
@@ -45,26 +48,44 @@ impl Net {
         let Some(lock) = self.paths.hold_if_free()? else { return Ok(()) };
         let state = self.state()?;
         let bridges = plan::bridges_in_use(&state);
-        let are_there = |there: BTreeSet<String>| bridges.iter().all(|bridge| there.contains(bridge));
-        // The command may be in another network namespace than the containers' bridges.
-        if !bridges.is_empty() && observe::host_link_names().is_ok_and(are_there) {
-            self.repair_for_others(&state, &mut Linux::new(&self.paths));
-            drop(lock);
-            firewalld::let_through(&bridges);
+        if bridges.is_empty() || !is_at_home(&state, &bridges) {
+            return Ok(());
         }
+        let mut linux = Linux::new(&self.paths);
+        let mut seen = Landmarks::of(&state, &mut linux);
+        if seen.stand() && self.has_planned_rules(&state, &mut linux)? {
+            self.let_through(&state, &mut linux);
+        } else {
+            self.repair_for_others(&state, &mut linux);
+            seen = Landmarks::of(&state, &mut linux).standing();
+        }
+        if state.node.is_none() {
+            seen.note(&self.paths);
+        }
+        drop(lock);
+        firewalld::let_through(&bridges);
         Ok(())
+    }
+
+    /// Whether the host has. Mostly it is their own rules that others have changed, and no container needs a look.
+    fn has_planned_rules(&self, state: &State, linux: &mut Linux) -> Result<bool> {
+        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        self.plan_host(state, &mut desired, &mut scope);
+        let observed = observe::observe(linux, &scope, &desired, Plan::default())?;
+        Ok(diff::diff(&observed, &desired).is_empty())
+    }
+
+    /// For who has just made the host's rules as planned, and holds the lock.
+    pub(crate) fn note_landmarks(&self, state: &State, linux: &mut Linux) {
+        if self.uplink.is_none() && state.node.is_none() {
+            Landmarks::of(state, linux).note(&self.paths);
+        }
     }
 
     /// Puts back whatever is gone, if a look at the host's links says that something is. `before` is what was seen before
     /// `newcomer` was connected.
     pub(crate) fn mend(&self, state: &State, newcomer: &SandboxRecord, before: &Plan, linux: &mut Linux) {
-        let Ok(there) = observe::host_link_names() else { return };
-        let is_whole = |record: &SandboxRecord| {
-            let legs = record.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
-            legs.map(|leg| names::veth(record.intent.id.as_str(), leg.network.as_str()))
-                .all(|name| there.contains(&*name))
-        };
-        if !state.records().all(is_whole) || had_lost_bridge(state, newcomer, before) {
+        if !landmarks::are_up(&landmarks::ports(state)) || had_lost_bridge(state, newcomer, before) {
             self.repair_for_others(state, linux);
         }
     }
@@ -75,6 +96,13 @@ impl Net {
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }
+}
+
+/// A command may be in another network namespace than the containers' `bridges`. Their ports outlast them.
+fn is_at_home(state: &State, bridges: &[String]) -> bool {
+    let Ok(there) = observe::host_link_names() else { return false };
+    bridges.iter().all(|bridge| there.contains(bridge))
+        || landmarks::ports(state).iter().any(|port| there.contains(port))
 }
 
 /// Whether a bridge was made for `newcomer` though others are on its network: their links are there, and ports of nothing.

@@ -493,6 +493,7 @@ impl Net {
         }
         self.let_through(state, linux);
         self.mend(state, record, &observed, linux);
+        self.note_landmarks(state, linux);
         forget_untranslated(&over_udp([record]), linux);
         if state.sandboxes.len() > 1 && has_no_rules(&observed) {
             forget_overlooked(state, linux);
@@ -534,6 +535,7 @@ impl Net {
         netns::remove(&record.sandbox.namespace)?;
         if matches!(shared, Shared::Known(_)) {
             self.let_through(state, linux);
+            self.note_landmarks(state, linux);
             if has_no_rules(&observed) {
                 forget_overlooked(state, linux);
             }

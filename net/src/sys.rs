@@ -101,26 +101,37 @@ pub(crate) fn legacy_filter() -> io::Result<([u32; 5], Vec<u8>)> {
     Ok((policies, table.split_off(ENTRIES_LENGTH)))
 }
 
-/// `SIOCGIFMTU` of linux/sockios.h.
+/// `SIOCGIFFLAGS` and `SIOCGIFMTU` of linux/sockios.h.
+const SIOCGIFFLAGS: nix::libc::Ioctl = 0x8913;
 const SIOCGIFMTU: nix::libc::Ioctl = 0x8921;
 
 /// MTU of a link of this thread's namespace, in octets.
 pub(crate) fn mtu_of(link: &str) -> io::Result<u32> {
+    number_of(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFMTU).map(u32::from_ne_bytes)
+}
+
+/// Whether a link of a socket's namespace is there and up. Unlike netlink, this waits for nobody who changes links.
+pub(crate) fn is_up(socket: &UdpSocket, link: &str) -> bool {
+    let flags = number_of(socket, link, SIOCGIFFLAGS).map(|[first, second, ..]| u16::from_ne_bytes([first, second]));
+    flags.is_ok_and(|flags| i32::from(flags) & nix::libc::IFF_UP != 0)
+}
+
+/// The answer to one of these two questions.
+fn number_of(socket: &UdpSocket, link: &str, question: nix::libc::Ioctl) -> io::Result<[u8; 4]> {
     /// `struct ifreq` of linux/if.h, where it holds a number.
     #[repr(C)]
     struct Request {
         name: [u8; 16],
-        mtu: nix::libc::c_int,
+        number: [u8; 4],
         rest: [u8; 20],
     }
-    let mut request = Request { name: [0; 16], mtu: 0, rest: [0; 20] };
+    let mut request = Request { name: [0; 16], number: [0; 4], rest: [0; 20] };
     // The last octet stays zero.
     request.name.iter_mut().take(15).zip(link.bytes()).for_each(|(to, from)| *to = from);
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     // SAFETY: the descriptor is open for the length of the call, in which the request, of the size that the kernel reads and
     // writes, lives.
-    let result = unsafe { nix::libc::ioctl(socket.as_raw_fd(), SIOCGIFMTU, &raw mut request) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(request.mtu.unsigned_abs()) }
+    let result = unsafe { nix::libc::ioctl(socket.as_raw_fd(), question, &raw mut request) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(request.number) }
 }
 
 /// `SIOCETHTOOL` of linux/sockios.h.

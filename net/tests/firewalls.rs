@@ -120,3 +120,42 @@ fn who_began_to_send_over_udp_during_a_reload_is_translated_afterwards() {
         });
     }
 }
+
+#[test]
+fn single_rules_links_and_addresses_come_back_with_the_next_command() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let web = common::connect_web(&machine, "bridge", None);
+        let _server = common::Server::start(&web.namespace, 80, "web");
+        let whole = machine.net.examine(false).unwrap();
+        let links = run("ip", &["-br", "link", "show", "master", "skep0"]);
+        let port = links.split('@').next().unwrap();
+        for damage in [
+            "nft flush map ip skep ports",
+            "nft insert rule ip skep forward drop",
+            "ip address flush dev skep0",
+            "ip link del skep0",
+            &format!("ip link set {port} down"),
+            &format!("ip link del {port}"),
+        ] {
+            run("sh", &["-c", damage]);
+            assert_ne!(machine.net.examine(false).unwrap(), whole, "{damage}");
+            machine.net.restore_rules();
+            common::ask_patiently(None, [127_u8, 0, 0, 1], 8080);
+            assert_eq!(machine.net.examine(false).unwrap(), whole, "{damage}");
+        }
+        // Whoever looks takes the lock, and so makes its file.
+        let lock = machine.net.paths().run_root.join("net/.lock");
+        let looks = || {
+            std::fs::remove_file(&lock).ok();
+            machine.net.restore_rules();
+            lock.exists()
+        };
+        machine.net.connect(&container(&machine, 2, "bridge")).unwrap();
+        assert!(!looks());
+        machine.net.disconnect(&common::id(2)).unwrap();
+        assert!(!looks());
+        run("nft", &["add table ip others"]);
+        assert_eq!([looks(), looks()], [true, false]);
+    });
+}

@@ -39,7 +39,7 @@ impl Engine {
         &self.roots
     }
 
-    /// Its containers; opened once, which starts those that are to run after a reboot. What others have flushed of their rules is
+    /// Its containers; opened once, which starts those that are to run after a reboot. What others have taken from their networks is
     /// put back with each command.
     ///
     /// # Errors

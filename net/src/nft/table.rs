@@ -111,6 +111,14 @@ pub(crate) fn has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str) -> io
     Ok(!within_ours(&rules, NFTA_RULE_TABLE).is_empty())
 }
 
+/// A number that changes with every transaction in the socket's namespace, whoever's tables it is about.
+pub(crate) fn generation(socket: &NetlinkSocket) -> Option<u32> {
+    const NFT_MSG_GETGEN: u16 = 16;
+    const NFTA_GEN_ID: u16 = 1;
+    let answer = socket.query(encode::message_of_any_family(NFT_MSG_GETGEN)).ok()?;
+    Attributes::after(&answer, HEADER).get(NFTA_GEN_ID)?.u32_be()
+}
+
 /// Whether there is a table of ours for a layer.
 fn exists(socket: &NetlinkSocket, layer: Layer) -> io::Result<bool> {
     Ok(flags(socket, encode::number(layer))?.is_some())
