@@ -33,6 +33,30 @@ impl Net {
         }
     }
 
+    /// Looks at everything and puts right what others have changed, as [`Net::apply_node`] does in a swarm: for an agent that is in none.
+    ///
+    /// # Errors
+    /// The state or the kernel cannot be read.
+    pub fn look_after(&self) -> Result<()> {
+        if self.uplink.is_some() || self.record_names()?.is_empty() {
+            return Ok(());
+        }
+        outside_of_event_loops(|| {
+            // Without the lock, so that no container waits. What one changes meanwhile looks like damage.
+            let state = self.state()?;
+            let looked = self.look(&state, self.vigil().listen(), &mut Linux::new(&self.paths));
+            if looked.is_ok_and(|(_, ops)| ops.is_empty()) {
+                return Ok(());
+            }
+            let Some(_lock) = self.paths.hold_if_free()? else { return Ok(()) };
+            let state = self.state()?;
+            if state.node.is_none() {
+                self.repair_for_others(&state, self.vigil().listen(), &mut Linux::new(&self.paths));
+            }
+            Ok(())
+        })
+    }
+
     /// Whether there are no rules, which some containers do not need, or something is not as it was noted.
     fn may_be_damaged(&self) -> bool {
         let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
@@ -56,7 +80,7 @@ impl Net {
         if seen.stand() && self.has_planned_rules(&state, &mut linux)? {
             self.let_through(&state, &mut linux);
         } else {
-            self.repair_for_others(&state, &mut linux);
+            self.repair_for_others(&state, &mut Vigil::default(), &mut linux);
             seen = Landmarks::of(&state, &mut linux).standing();
         }
         if state.node.is_none() {
@@ -86,13 +110,13 @@ impl Net {
     /// `newcomer` was connected.
     pub(crate) fn mend(&self, state: &State, newcomer: &SandboxRecord, before: &Plan, linux: &mut Linux) {
         if !landmarks::are_up(&landmarks::ports(state)) || had_lost_bridge(state, newcomer, before) {
-            self.repair_for_others(state, linux);
+            self.repair_for_others(state, &mut Vigil::default(), linux);
         }
     }
 
-    fn repair_for_others(&self, state: &State, linux: &mut Linux) {
+    fn repair_for_others(&self, state: &State, vigil: &mut Vigil, linux: &mut Linux) {
         let mut report = NodeReport::default();
-        let repaired = self.repair(state, false, &mut Vigil::default(), linux, &mut report);
+        let repaired = self.repair(state, false, vigil, linux, &mut report);
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }

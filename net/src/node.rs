@@ -397,7 +397,7 @@ impl Net {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn vigil(&self) -> MutexGuard<'_, Vigil> {
+    pub(crate) fn vigil(&self) -> MutexGuard<'_, Vigil> {
         self.vigil.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -46,7 +46,7 @@ pub(super) struct Round {
 
 impl Vigil {
     /// Listens in the namespace of the calling thread, if that can be done.
-    pub(super) fn listen(&mut self) -> &mut Self {
+    pub(crate) fn listen(&mut self) -> &mut Self {
         if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > TRUST) {
             let opened = Notices::open().inspect_err(|failure| tracing::debug!(%failure, "no changes are announced"));
             *self = Self { notices: opened.ok().map(|notices| (notices, Instant::now())), ..Self::default() };

@@ -31,8 +31,10 @@ fn flushed_rules_are_back_with_the_next_command_of_any_kind() {
     assert!(get().is_err());
     node.skep(&["ps"]).ok();
     get().unwrap();
-    // An agent needs no command for it, nor a swarm.
+    // An agent needs no command for it, nor a swarm, and finds what no command does.
+    node.namespace.tool(&["ip", "route", "flush", "dev", "skep0"]).unwrap();
     node.start_agent().unwrap();
+    wait_until(Duration::from_secs(30), "the route", || get().map(drop).map_err(|error| format!("{error:?}")));
     let socket = node.run_root.join("swarm/control.sock");
     wait_until(Duration::from_secs(30), "the agent", || socket.metadata().map(drop).map_err(|error| error.to_string()));
     node.namespace.tool(&["nft", "flush", "ruleset"]).unwrap();

@@ -29,6 +29,8 @@ const NETWORK_LOOK: Duration = Duration::from_secs(1);
 
 /// How often it is looked whether a node in no swarm has its rules.
 const RULES_LOOK: Duration = Duration::from_secs(2);
+/// One in so many of those looks is at all of its networks.
+const WHOLE_LOOK: u32 = 4;
 
 /// How the agent works.
 pub struct Serving {
@@ -117,13 +119,25 @@ async fn start_waiting(runtime: Runtime) {
     }
 }
 
-/// Puts back flushed rules, as every command does, while the node is in no swarm: in one, all of the network is looked after.
+/// Puts back what others take from containers' networks while the node is in no swarm: in one, its executor does.
 async fn keep_rules(engine: Engine) {
-    loop {
+    for turn in (0..WHOLE_LOOK).cycle() {
         tokio::time::sleep(RULES_LOOK).await;
-        if !engine.is_in_swarm() {
-            let engine = engine.clone();
-            aside(move || engine.runtime().map(drop)).await.ok();
+        if engine.is_in_swarm() {
+            continue;
+        }
+        let engine = engine.clone();
+        let look = move || {
+            // Which looks as every command does.
+            let runtime = engine.runtime()?;
+            if turn == 0 {
+                runtime.restore_namespaces();
+                runtime.net().look_after()?;
+            }
+            Ok(())
+        };
+        if let Err(error) = aside(look).await {
+            tracing::debug!(%error, "the networks of containers were not looked at");
         }
     }
 }
