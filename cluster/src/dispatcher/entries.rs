@@ -81,8 +81,25 @@ impl Entries<'_> {
         }
     }
 
+    /// Its names and ports are free at once. Its virtual addresses are its own until its tasks have ended, whose connections need
+    /// them: IPVS drops those of a service that it has no more, and nobody would answer a client who asks where the address is.
+    fn add_removed_service(&mut self, service: &Service) {
+        for vip in service.virtual_ips() {
+            self.put(Assignment::Service(Arc::new(NetworkService {
+                network_id: vip.network_id.clone(),
+                service_id: service.id.clone(),
+                name: service.id.to_string(),
+                vip: bare(&vip.address),
+                balance: service.spec.endpoint.balance,
+                idle_timeout_ns: service.spec.endpoint.idle_timeout_ns,
+                ..NetworkService::default()
+            })));
+        }
+    }
+
     fn add_service(&mut self, service: &Service) {
         if service.pending_delete {
+            self.add_removed_service(service);
             return;
         }
         let (view, name, networks) = (self.view, service.name(), &service.spec.task.networks);

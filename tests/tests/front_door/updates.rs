@@ -283,3 +283,32 @@ fn more_tasks_are_waited_for_beside_a_canary() {
     one.skep(&["service", "scale", "web=6"]).ok();
     assert_eq!(swarm::running(one, "web").len(), 6);
 }
+
+#[test]
+fn connections_outlast_the_removal_of_their_service() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    // Balanced so, they pass the balancer on the task's own node too, and IPVS wherever there is that.
+    let words = "service create -d --name echo -p 8080:80 --endpoint-balance least-connections --stop-drain 5m \
+                 --init busybox nc -ll -p 80 -e cat";
+    node.skep(&Vec::from_iter(words.split(' '))).ok();
+    wait_running(node, "echo", 1);
+    let vip = node.skep(&["service", "inspect", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}", "echo"]).ok();
+    let vip = format!(" {}/32", vip.split_once('/').unwrap().0);
+    let mesh = format!("--net={}", node.run_root.join("netns/ingress_sbox").display());
+    let has_vip = || node.namespace.tool(&["nsenter", &mesh, "ip", "-br", "addr"]).is_ok_and(|all| all.contains(&vip));
+    let (there, limit) = (node.at(8080), Duration::from_secs(60));
+    let open = || lab.switch.inside(move || Ok(TcpStream::connect(there)?)).map_err(|error| error.to_string());
+    let mut stream = wait_until(limit, "the port", open);
+    stream.set_read_timeout(Some(limit)).unwrap();
+    let mut echo = || stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0]));
+    echo().unwrap();
+    node.skep(&["service", "rm", "echo"]).ok();
+    wait_until(limit, "the port to close", || open().err().ok_or("it is open".to_owned()));
+    assert!(has_vip());
+    echo().unwrap();
+    stream.shutdown(std::net::Shutdown::Write).unwrap();
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+    wait_until(limit, "the address to go", || (!has_vip()).then_some(()).ok_or(vip.clone()));
+}

@@ -51,7 +51,8 @@ const ABOUT_BALANCING: [&str; 11] = [
 ];
 
 /// Those in which only the balancer of the node that is asked has a part: nodes of both kinds would show nothing more.
-const ABOUT_ONE_BALANCER: [&str; 9] = [
+const ABOUT_ONE_BALANCER: [&str; 10] = [
+    "updates::connections_outlast",
     "faults::a_node_that_comes_back",
     "a_backend_that_is_back",
     "a_sender_over_udp",
