@@ -755,3 +755,16 @@ fn change_entry(
         socket.request(neighbours.del(message).execute())
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_waits_for_ever_for_an_answer() {
+        let socket = RouteSocket::open().unwrap();
+        socket.runtime.block_on(async { tokio::time::pause() });
+        assert_eq!(socket.request(std::future::pending()).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+}

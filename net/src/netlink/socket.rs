@@ -273,6 +273,34 @@ mod tests {
     }
 
     #[test]
+    fn nobody_waits_for_ever_for_an_answer() {
+        const NLMSG_NOOP: u16 = 1;
+        let own = NetlinkSocket::open(Protocol::Route).unwrap();
+        let patience = socket::getsockopt(&own.descriptor, sockopt::ReceiveTimeout).unwrap();
+        assert_eq!(patience.num_seconds().unsigned_abs(), ANSWER.as_secs());
+        socket::setsockopt(&own.descriptor, sockopt::ReceiveTimeout, &TimeVal::milliseconds(10)).unwrap();
+        assert_eq!(own.dump(Message::new(NLMSG_NOOP, 0, &[])).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
+    fn an_interrupted_dump_is_repeated_but_not_for_ever() {
+        let dump = |interruptions: usize| {
+            // This kind of socket does not mind to which address something is sent.
+            let (family, kind) = (socket::AddressFamily::Unix, socket::SockType::SeqPacket);
+            let (descriptor, kernel) = socket::socketpair(family, kind, None, socket::SockFlag::SOCK_NONBLOCK).unwrap();
+            for (sequence, flags) in (1_u32..).zip(std::iter::repeat_n(NLM_F_DUMP_INTR, interruptions).chain([0])) {
+                let answers = [Message::new(16, flags, &sequence.to_be_bytes()), Message::new(NLMSG_DONE, 0, &[0; 4])];
+                let datagram = answers.map(|answer| answer.finish(sequence)).concat();
+                socket::send(kernel.as_raw_fd(), &datagram, MsgFlags::empty()).unwrap();
+            }
+            let own = NetlinkSocket { descriptor, sequence: Cell::new(0) };
+            own.dump(Message::new(18, 0, &[]))
+        };
+        assert_eq!(dump(2).unwrap(), [3_u32.to_be_bytes()]);
+        assert_eq!(dump(DUMP_ATTEMPTS).unwrap_err().kind(), io::ErrorKind::Interrupted);
+    }
+
+    #[test]
     fn a_refusal_has_its_number_and_its_reason() {
         let failure = outcome(NLM_F_ACK_TLVS | NLM_F_CAPPED, &refusal("in use")).unwrap_err();
         assert_eq!(errno(&failure), Some(nix::libc::EBUSY));

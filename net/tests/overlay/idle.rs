@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use skep_net::{Balance, PortProtocol, PublishedPort, ServiceIntent, in_namespace};
+use skep_net::{Backend, Balance, PortProtocol, PublishedPort, ServiceIntent, in_namespace};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::common::{ask, ask_in, ask_patiently, inside, on_a_host};
@@ -135,5 +135,33 @@ fn clients_of_the_mesh_are_refused_by_a_node_that_has_left() {
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let asked = stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0]));
         assert_eq!(asked.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    });
+}
+
+#[test]
+fn the_task_with_the_fewest_connections_gets_the_next_where_there_is_ipvs() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let client = connect(&nodes[1], 3, &[(APP, app(10))]);
+        let _servers = serve(&tasks);
+        let balance_over = |count: usize| {
+            let mut wanted = intent(&nodes, &nodes[1], &TASKS[..count]);
+            wanted.services.change(|_| true, |service| service.balance = Balance::LeastConnections);
+            assert!(nodes[1].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        };
+        balance_over(1);
+        ask_patiently(Some(&client.namespace), app(2), 80);
+        let listener =
+            in_namespace(&tasks[0].namespace, || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)).unwrap()).unwrap();
+        let open = || in_namespace(&client.namespace, || TcpStream::connect((app(2), 7000)).unwrap()).unwrap();
+        // More than are made below, however long those still count.
+        let _held = [(); 6].map(|()| (open(), listener.accept().unwrap()));
+        balance_over(2);
+        let answers = spread(4, || ask_in(&client.namespace, app(2), 80).unwrap());
+        match nodes[1].net.load_balancer() {
+            Backend::Ipvs => assert_eq!(answers.get("web2"), Some(&4), "{answers:?}"),
+            Backend::Nftables => assert_eq!(answers, half_each(4)),
+        }
+        leave_quietly(&nodes);
     });
 }

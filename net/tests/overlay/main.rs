@@ -369,6 +369,8 @@ fn names_are_written(node: &Node) {
 fn users_see_the_balancer(node: &Node) {
     let mesh = node.net.paths().namespace("ingress_sbox");
     let rules = inside(&mesh, "nft", &["list", "table", "ip", "skep"]);
+    let masking: Vec<&str> = rules.lines().filter(|rule| rule.contains("snat to")).collect();
+    assert!(!masking.is_empty() && masking.iter().all(|rule| rule.contains("fully-random")), "{rules}");
     match node.net.load_balancer() {
         Backend::Nftables => {
             // Its own node's task is reached from the host.

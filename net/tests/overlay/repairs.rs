@@ -1,6 +1,9 @@
 //! What others change in the kernel is put right when the same is applied again.
 
 use std::path::Path;
+use std::time::Duration;
+
+use nix::mount::{MntFlags, umount2};
 
 use super::common::{ask, ask_patiently, inside, on_a_host};
 use super::{TASKS, app, apply, half_each, intent, leave_quietly, running, serve, spread};
@@ -136,6 +139,30 @@ fn a_tunnel_stays_while_its_address_is_gone_for_a_moment() {
             inside(&node.path, "ip", &["address", verb, &format!("{}/24", node.address), "dev", "eth0"]);
             let _ = node.run(|net| net.apply_node(&intent(&nodes, node, &TASKS))).unwrap();
             assert_eq!(tunnel(), before, "{verb}");
+        }
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn deleted_namespaces_of_overlays_and_balancers_are_made_again() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let (node, _servers) = (&nodes[0], serve(&tasks));
+        let wanted = intent(&nodes, node, &TASKS);
+        for name in ["1-app0000000", "lb_app000000", "ingress_sbox"] {
+            let path = node.net.paths().namespace(name);
+            umount2(&path, MntFlags::MNT_DETACH).unwrap();
+            std::fs::remove_file(&path).unwrap();
+            // The old one has its links and its VXLAN identifier until the kernel has got round to it.
+            let is_whole = (0..600).any(|_| {
+                std::thread::sleep(Duration::from_millis(50));
+                node.run(|net| net.apply_node(&wanted)).is_ok_and(|it| it.operations == 0 && it.failures.is_empty())
+            });
+            assert!(is_whole && path.exists(), "{name}");
+            for (from, to, port) in [(Some(tasks[0].namespace.as_path()), app(2), 80), (None, node.address, 8080)] {
+                assert!((0..10).any(|_| ask_patiently(from, to, port).starts_with("web2")), "{name} {to}");
+            }
         }
         leave_quietly(&nodes);
     });
