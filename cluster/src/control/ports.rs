@@ -1,6 +1,6 @@
 //! Who else has a port that a service is to publish: the swarm itself, another service, or a node's own program.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::ControlService;
@@ -16,7 +16,7 @@ const REPORT_MS: u64 = 500;
 /// # Errors
 /// Who has one of them, or why it cannot be had.
 pub(super) fn check(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
-    check_own_ports(view, ports)?;
+    check_own_ports(view, ports, own)?;
     check_listeners(view, ports, own)?;
     check_host_addresses(view, ports)?;
     for port in ports.iter().filter(|port| port.published_port != 0) {
@@ -46,8 +46,9 @@ impl ControlService {
     }
 }
 
-/// The ports by which the nodes reach each other are theirs: published, they would lead into the mesh on every node.
-fn check_own_ports(view: &View, ports: &[PortConfig]) -> Result<(), Error> {
+/// The ports by which the nodes reach each other are theirs: published, they would lead into the mesh on every node, and in host
+/// mode no task could start. One that the service has in host mode, or may go back to, stays: it may run where the port is free.
+fn check_own_ports(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     let of_managers = |port: &PortConfig| {
         let managers = view.nodes().values().filter_map(|node| node.manager_status.as_ref());
         let mut numbers = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());
@@ -55,7 +56,13 @@ fn check_own_ports(view: &View, ports: &[PortConfig]) -> Result<(), Error> {
     };
     let data_path = view.cluster().map_or(0, |cluster| cluster.data_path_port);
     let data_path = if data_path == 0 { DATA_PATH_PORT_DEFAULT } else { data_path };
-    for port in ports.iter().filter(|port| port.is_ingress()) {
+    let stored = own.and_then(|id| view.services().get(id));
+    let is_kept = |port: &PortConfig| {
+        let specs = stored.into_iter().flat_map(|service| std::iter::once(&service.spec).chain(&service.previous_spec));
+        let mut had = specs.flat_map(|spec| &spec.endpoint.ports);
+        had.any(|had| !had.is_ingress() && had.is_same_port(port) && had.host_ip == port.host_ip)
+    };
+    for port in ports {
         let whose = if of_managers(port) {
             "the managers listen there"
         } else if (port.protocol, port.published_port) == (PortProtocol::Udp, data_path) {
@@ -65,10 +72,29 @@ fn check_own_ports(view: &View, ports: &[PortConfig]) -> Result<(), Error> {
         } else {
             continue;
         };
+        if !port.is_ingress() && (is_kept(port) || !is_at_swarms_address(view, port)) {
+            continue;
+        }
         let number = port.published_port;
         return Err(Error::bad_argument(format!("port '{number}' is the swarm's own: {whose}. Publish another one")));
     }
     Ok(())
+}
+
+/// Whether the swarm is known to listen at the address that `port` is published on.
+fn is_at_swarms_address(view: &View, port: &PortConfig) -> bool {
+    let Some(chosen) = port.host_ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified()) else { return true };
+    if port.protocol == PortProtocol::Udp {
+        // The tunnels' socket is bound to all addresses of its family.
+        return chosen.is_ipv4();
+    }
+    view.nodes().values().any(|node| {
+        let known = match port.published_port == u32::from(NODE_PORT) {
+            true => node.data_path().and_then(|addr| addr.parse::<IpAddr>().ok()),
+            false => node.manager_status.as_ref().and_then(|it| it.addr.parse::<SocketAddr>().ok()).map(|it| it.ip()),
+        };
+        known == Some(chosen)
+    })
 }
 
 /// The mesh would take its clients away from a program of a node that listens there. A port that the service has already stays:
@@ -111,8 +137,8 @@ mod tests {
     use super::*;
     use crate::api::StoreTransaction;
     use crate::model::{
-        EndpointSpec, ListenedPort, Network, NetworkReport, NetworkSpec, Node, NodeDescription, PublishMode, Service,
-        ServiceSpec,
+        EndpointSpec, ListenedPort, ManagerStatus, Network, NetworkReport, NetworkSpec, Node, NodeDescription,
+        PublishMode, Service, ServiceSpec,
     };
     use crate::store::create;
 
@@ -159,5 +185,34 @@ mod tests {
         let actions = vec![create(Network { id: "i".into(), spec, ..Network::default() })];
         view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         assert!(check(&view, &[at(PublishMode::Ingress)], None).is_ok());
+    }
+
+    #[test]
+    fn the_swarms_own_ports_are_refused_in_host_mode_unless_the_service_has_them() {
+        use PortProtocol::{Tcp, Udp};
+        let manager_status = Some(ManagerStatus { addr: "192.0.2.1:2377".into(), ..ManagerStatus::default() });
+        let node = Node { id: "n1".into(), manager_status, data_path_addr: "192.0.2.2".into(), ..Node::default() };
+        let endpoint = EndpointSpec { ports: vec![port(2377, PublishMode::Host)], ..EndpointSpec::default() };
+        let spec = ServiceSpec { endpoint, ..ServiceSpec::default() };
+        let actions = vec![create(node), create(Service { id: "w1".into(), spec, ..Service::default() })];
+        let mut view = View::default();
+        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        for (number, protocol, address, is_refused) in [
+            (2377, Tcp, "", true),
+            (2377, Tcp, "192.0.2.1", true),
+            (2377, Tcp, "192.0.2.2", false),
+            (2377, Udp, "", false),
+            (7946, Tcp, "0.0.0.0", true),
+            (7946, Tcp, "192.0.2.2", true),
+            (7946, Tcp, "127.0.0.1", false),
+            (4789, Udp, "127.0.0.1", true),
+            (4789, Tcp, "", false),
+        ] {
+            let asked = PortConfig { protocol, host_ip: address.into(), ..port(number, PublishMode::Host) };
+            assert_eq!(check(&view, &[asked], None).is_err(), is_refused, "{address}:{number}/{protocol:?}");
+        }
+        assert!(check(&view, &[port(2377, PublishMode::Host)], Some("w1")).is_ok());
+        assert!(check(&view, &[port(2377, PublishMode::Ingress)], Some("w1")).is_err());
+        assert!(check(&view, &[port(7946, PublishMode::Host)], Some("w1")).is_err());
     }
 }
