@@ -257,6 +257,7 @@ fn ports(node: Node) -> Result<Node> {
     for item in items {
         match item.as_text() {
             Some(text) => ports.extend(shorts::ports(&item.place, text)?),
+            None if item.text_of("target").contains('-') => ports.extend(shorts::port_range(&item)?),
             None => ports.push(item),
         }
     }

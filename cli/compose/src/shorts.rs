@@ -15,6 +15,41 @@ pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
     let protocol = protocol.to_ascii_lowercase();
     let (before, target) = ports.rsplit_once(':').unwrap_or(("", ports));
     let (host, published) = before.rsplit_once(':').unwrap_or(("", before));
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let port = |(published, target): (String, String)| {
+        let fields = [
+            ("mode", "ingress"),
+            ("host_ip", host),
+            ("target", target.as_str()),
+            ("published", published.as_str()),
+            ("protocol", protocol.as_str()),
+        ];
+        Node::texts(place, fields)
+    };
+    Ok(paired(published, target, invalid)?.into_iter().map(port).collect())
+}
+
+/// A port in the long syntax whose `target` is a range: one like it for each.
+///
+/// # Errors
+/// There are no such ports.
+pub(crate) fn port_range(long: &Node) -> Result<Vec<Node>> {
+    let invalid = |what: &str| Error::at(&long.place, format!("invalid range of ports: {what}"));
+    let port = |(published, target): (String, String)| {
+        let mut port = long.clone();
+        if let Some(fields) = port.as_map_mut() {
+            fields.set("target", Node::text(&long.place, target));
+            if !published.is_empty() {
+                fields.set("published", Node::text(&long.place, published));
+            }
+        }
+        port
+    };
+    Ok(paired(long.text_of("published"), long.text_of("target"), invalid)?.into_iter().map(port).collect())
+}
+
+/// Each port of the container, after what it is published as.
+fn paired(published: &str, target: &str, invalid: impl Fn(&str) -> Error) -> Result<Vec<(String, String)>> {
     let (first, last) = parse_range(target)
         .filter(|(first, _)| *first > 0)
         .ok_or_else(|| invalid(&format!("{target:?} is neither a port of the container nor a range of them")))?;
@@ -25,21 +60,12 @@ pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
     if range.is_some_and(|(from, to)| first != last && to - from != last - first) {
         return Err(invalid("there are not as many ports of the host as of the container"));
     }
-    let host = host.trim_start_matches('[').trim_end_matches(']');
     let port = |target: u16| {
         let published = match range {
             Some((from, _)) if first != last => (from + (target - first)).to_string(),
             _ => published.to_owned(),
         };
-        let target = target.to_string();
-        let fields = [
-            ("mode", "ingress"),
-            ("host_ip", host),
-            ("target", target.as_str()),
-            ("published", published.as_str()),
-            ("protocol", protocol.as_str()),
-        ];
-        Node::texts(place, fields)
+        (published, target.to_string())
     };
     Ok((first..=last).map(port).collect())
 }

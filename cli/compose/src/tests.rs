@@ -397,3 +397,12 @@ fn a_protocol_may_be_in_capitals() {
     let project = project(&web("ports: [\"53:53/UDP\"]"));
     assert_eq!(project.services["web"].ports[0].protocol.as_deref(), Some("udp"));
 }
+
+#[test]
+fn ports_in_the_long_syntax_may_be_ranges() {
+    let ports = |list: &str| project(&web(&format!("ports: [{list}]"))).services["web"].ports.clone();
+    let each = "{target: 80, published: 90, mode: host}, {target: 81, published: 91, mode: host}";
+    assert_eq!(ports("{target: 80-81, published: 90-91, mode: host}"), ports(each));
+    assert_eq!(ports("{target: 80-81}"), ports("{target: 80}, {target: 81}"));
+    assert!(refused(&web("ports: [{target: 80-81, published: 90}]")).contains("not as many ports"));
+}

@@ -75,6 +75,19 @@ pub(crate) fn published(spec: &str) -> Result<Vec<PortSpec>, String> {
         "" => None,
         text => Some(range(text).ok_or_else(|| format!("invalid hostPort: {text}"))?),
     };
+    let each = paired(host, Range(first, last))?.into_iter();
+    Ok(each
+        .map(|(host, container)| PortSpec {
+            host_ip,
+            host: host.map(|Range(low, high)| (low, high)),
+            container,
+            protocol,
+        })
+        .collect())
+}
+
+/// Each port of the container, after those of the host that it may have.
+fn paired(host: Option<Range>, Range(first, last): Range) -> Result<Vec<(Option<Range>, u16)>, String> {
     let host = host.filter(|range| *range != Range(0, 0));
     if let Some(host) = host
         && last - first != host.1 - host.0
@@ -87,10 +100,10 @@ pub(crate) fn published(spec: &str) -> Result<Vec<PortSpec>, String> {
     }
     let each = (first..=last).map(|port| {
         let host = host.map(|Range(low, high)| match first == last {
-            true => (low, high),
-            false => (low + (port - first), low + (port - first)),
+            true => Range(low, high),
+            false => Range(low + (port - first), low + (port - first)),
         });
-        PortSpec { host_ip, host, container: port, protocol }
+        (host, port)
     });
     Ok(each.collect())
 }
@@ -138,6 +151,7 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
         return short_service(spec);
     }
     let mut port = PortConfig::default();
+    let (mut host, mut target) = (None, None);
     for field in csv::fields(spec)? {
         let lower = field.to_ascii_lowercase();
         let (key, value) =
@@ -163,35 +177,46 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
                 port.source = Some(value.to_owned());
             }
             "host_ip" => port.host_ip = Some(host_address(value)?.to_string()),
-            "target" => port.target_port = Some(number("target", value)?),
-            "published" => port.published_port = Some(number("published", value)?),
+            "target" => target = Some(numbers("target", value)?),
+            "published" => host = Some(numbers("published", value)?),
             _ => return Err(format!("invalid field key {key}")),
         }
     }
-    if port.target_port.unwrap_or_default() == 0 {
-        return Err("missing mandatory field 'target'".to_owned());
+    let target = target.filter(|range| range.0 > 0).ok_or("missing mandatory field 'target'")?;
+    let mut ports = Vec::new();
+    for (possible, container) in paired(host, target)? {
+        let published = single(possible, container)?;
+        let published_port = host.is_some().then_some(u32::from(published));
+        ports.push(PortConfig { target_port: Some(container.into()), published_port, ..port.clone() });
     }
-    Ok(vec![port])
+    Ok(ports)
 }
 
-fn number(which: &str, value: &str) -> Result<u32, String> {
+fn numbers(which: &str, value: &str) -> Result<Range, String> {
+    if value.contains('-') && !value.starts_with('-') {
+        let ports = range(value).filter(|range| range.0 > 0);
+        return ports.ok_or_else(|| format!("invalid {which} port ({value}): a range is LOW-HIGH, within 1-65535"));
+    }
     let invalid = |reason| format!("invalid {which} port ({value}): value must be an integer: {reason}");
     match value.parse::<u64>() {
-        Ok(port) if port <= 65535 => Ok(port as u32),
+        Ok(port) if port <= 65535 => Ok(Range(port as u16, port as u16)),
         Ok(_) => Err(invalid("value out of range")),
         Err(_) => Err(invalid("invalid syntax")),
     }
 }
 
+/// A service has the same port on every node, so there is none to choose from a range; 0 is any.
+fn single(host: Option<Range>, container: u16) -> Result<u16, String> {
+    match host {
+        Some(host) if host.0 != host.1 => Err(format!("invalid publish range {host} for the single port {container}")),
+        Some(host) => Ok(host.0),
+        None => Ok(0),
+    }
+}
+
 fn short_service(spec: &str) -> Result<Vec<PortConfig>, String> {
     let ports = published(spec)?.into_iter().map(|port| {
-        let published = match port.host {
-            Some((first, last)) if first != last => {
-                return Err(format!("invalid publish range {first}-{last} for the single port {}", port.container));
-            }
-            Some((first, _)) => first,
-            None => 0,
-        };
+        let published = single(port.host.map(|(low, high)| Range(low, high)), port.container)?;
         Ok(PortConfig {
             protocol: Some(port.protocol.to_string()),
             target_port: Some(port.container.into()),
@@ -303,6 +328,19 @@ mod tests {
             ("target=80,foo", "invalid field foo"),
         ] {
             assert_eq!(service(spec).unwrap_err(), words, "{spec}");
+        }
+    }
+
+    #[test]
+    fn the_long_form_has_the_ranges_of_the_short_one() {
+        for (host, target) in [("8000-8010", "80-90"), ("0", "80-81"), ("1-3", "80-81"), ("1-3", "80"), ("1", "80-81")]
+        {
+            let long = service(&format!("published={host},target={target},protocol=udp"));
+            assert_eq!(long, service(&format!("{host}:{target}/udp")));
+        }
+        assert_eq!(service("target=80-81,mode=host").unwrap()[1..], service("target=81,mode=host").unwrap()[..]);
+        for spec in ["target=81-80", "target=0-1", "target=1-65536"] {
+            assert!(service(spec).unwrap_err().contains("LOW-HIGH"), "{spec}");
         }
     }
 
