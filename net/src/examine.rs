@@ -9,10 +9,12 @@ use ipnet::Ipv4Net;
 use skep_common::error::chain_of;
 use skep_common::files::{FileError, remove_replaced};
 
+use crate::descriptors::have_descriptors;
 use crate::error::{Error, Result};
 use crate::intent::OverlayIntent;
 use crate::linux::Linux;
 use crate::model::Place;
+use crate::neighbours::too_small;
 use crate::net::Net;
 use crate::node::Vigil;
 use crate::probe::{Heard, are_datagrams_spoilt, probe};
@@ -22,6 +24,8 @@ use crate::{firewalld, names, plan, sysctl};
 
 /// The share of the table of connections, in percent, from which on it is told of.
 const CONNECTIONS_FULL: u64 = 80;
+/// Fewer open files than these are told of: networks take a few each, and published ports and their clients one.
+const DESCRIPTORS_MIN: usize = 16_384;
 
 impl Net {
     /// Everything that is wrong, in words. With `repair`, what in the kernel is not as it should be is put right.
@@ -45,6 +49,18 @@ impl Net {
             findings.extend(connections());
             Ok(findings)
         })
+    }
+
+    /// What is wrong with the machine itself, whatever runs on it: its firewall, and limits that are too low.
+    ///
+    /// # Errors
+    /// The kernel cannot be read.
+    pub fn examine_machine(&self) -> Result<Vec<Finding>> {
+        let mut findings = self.diagnose()?;
+        findings.extend(connections());
+        findings.extend(few_neighbours(&too_small(|path| sysctl::read(path).ok())));
+        findings.extend(few_descriptors(have_descriptors()));
+        Ok(findings)
     }
 
     /// Where the kernel is not as planned.
@@ -294,13 +310,37 @@ fn reached_in_pieces(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
 /// Whether the kernel soon has no room for new connections.
 fn connections() -> Option<Finding> {
     let read = |name: &str| sysctl::read(&format!("net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
-    let (count, limit) = (read("nf_conntrack_count")?, read("nf_conntrack_max")?);
-    (count.saturating_mul(100) >= limit.saturating_mul(CONNECTIONS_FULL)).then(|| {
+    many_connections(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
+}
+
+/// A `limit` of 0 is none.
+fn many_connections(count: u64, limit: u64) -> Option<Finding> {
+    (limit > 0 && count.saturating_mul(100) >= limit.saturating_mul(CONNECTIONS_FULL)).then(|| {
         Finding::new(
             format!(
                 "{count} of {limit} connections that the kernel can track are in use; beyond, new ones are dropped"
             ),
             format!("sysctl -w net.netfilter.nf_conntrack_max={}", limit.saturating_mul(4)),
+        )
+    })
+}
+
+/// Of the settings that are too `small`, each with what it should be.
+fn few_neighbours(small: &[(String, u32)]) -> Option<Finding> {
+    let settings: Vec<String> = small.iter().map(|(path, least)| format!("{path}={least}")).collect();
+    (!settings.is_empty()).then(|| {
+        Finding::new(
+            "the kernel's table of neighbours is small: among many containers, new connections fail",
+            format!("nothing before joining a swarm, which enlarges it; else sysctl -w {}", settings.join(" ")),
+        )
+    })
+}
+
+fn few_descriptors(most: usize) -> Option<Finding> {
+    (most < DESCRIPTORS_MIN).then(|| {
+        Finding::new(
+            format!("what is started from here may open {most} files: too few for many networks and published ports"),
+            "ulimit -n 1048576 before skep is started, or LimitNOFILE=1048576 in its unit of systemd",
         )
     })
 }
@@ -316,5 +356,18 @@ mod tests {
         assert_eq!(problem(true, true), None);
         assert!(problem(false, false).is_some_and(|problem| problem.contains("192.168.0.7 does not answer")));
         assert!(problem(true, false).is_some_and(|problem| problem.contains("1450 octets")));
+    }
+
+    #[test]
+    fn a_table_of_connections_that_is_nearly_full_is_told_of() {
+        assert!(many_connections(799, 1000).is_none() && many_connections(5, 0).is_none());
+        assert!(many_connections(800, 1000).is_some_and(|it| it.problem.starts_with("800 of 1000") && it.remedy.ends_with("nf_conntrack_max=4000")));
+    }
+
+    #[test]
+    fn low_limits_are_told_of() {
+        assert!(few_descriptors(4096).is_some() && few_descriptors(DESCRIPTORS_MIN).is_none());
+        assert!(few_neighbours(&[]).is_none());
+        assert!(few_neighbours(&[("a/b".to_owned(), 7)]).is_some_and(|it| it.remedy.ends_with("sysctl -w a/b=7")));
     }
 }

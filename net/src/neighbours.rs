@@ -98,7 +98,7 @@ pub(crate) fn forget(paths: &NetPaths, outdated: &[Vec<Op>]) {
 }
 
 /// Which settings there are that allow less, and what they should be.
-fn too_small(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
+pub(crate) fn too_small(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
     let all = ["ipv4", "ipv6"].into_iter().flat_map(|family| LIMITS.map(|(name, least)| (family, name, least)));
     let paths = all.map(|(family, name, least)| (format!("net/{family}/neigh/default/{name}"), least));
     let is_less = |(path, least): &(String, u32)| {

@@ -65,7 +65,6 @@ pub(super) fn command(path: &str) -> Option<&'static str> {
         "buildx" => "skep keeps no builders: skep build hands the work to buildah, or to the BuildKit at BUILDKIT_HOST",
         "scout" => "skep does not look for weaknesses in images: trivy and grype do",
         "volume update" => CLUSTER_VOLUMES,
-        "system check" => "skep network doctor tells which of the kernel's tables are too small",
         "system dial-stdio" => "there is no daemon to speak to",
         _ => return None,
     })

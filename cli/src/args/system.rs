@@ -13,6 +13,8 @@ use crate::parse::{listen, options};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
+    /// Say what is wrong with the firewall and the limits of this machine
+    Check(Check),
     /// Show disk usage
     Df(Df),
     /// Get real time events from this machine and its swarm
@@ -24,6 +26,15 @@ pub(crate) enum Command {
     Info(Info),
     /// Remove unused data
     Prune(Prune),
+}
+
+/// `system check`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Check {
+    /// Format output using a custom template: 'json', or a Go template
+    #[arg(long, value_name = "string")]
+    pub format: Option<String>,
 }
 
 /// `system df`

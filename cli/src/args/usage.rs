@@ -455,7 +455,6 @@ mod tests {
             "skep: there is no skep volume update: skep has no volumes of the Container",
         );
         refused("skep system dial-stdio", 1, "skep: there is no skep system dial-stdio: there is no daemon");
-        refused("skep system check", 1, "skep: there is no skep system check: skep network doctor");
         refused("skep service nope", 1, "skep: unknown command: skep service nope");
         refused("skep swarm join", 1, "skep: 'skep swarm join' requires 1 argument");
         refused("skep run -m abc x", 125, "invalid argument \"abc\" for \"-m, --memory\" flag: invalid size: 'abc'");

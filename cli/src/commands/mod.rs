@@ -90,6 +90,7 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
         Command::Compose(args) => compose::dispatch(node, *args),
         Command::System(system::Command::Info(args)) | Command::Info(args) => info::run(node, &args),
         Command::System(system::Command::Events(args)) | Command::Events(args) => events::run(node, &args),
+        Command::System(system::Command::Check(args)) => network::doctor::check(node, &args),
         Command::System(system::Command::Df(args)) => df::run(node, &args),
         Command::System(system::Command::Halt) => Ok(node.engine().halt_containers().map(|()| 0)?),
         Command::System(system::Command::Prune(args)) => prune::run(node, &args),

@@ -36,6 +36,14 @@ impl Engine {
     pub fn examine_network(&self, repair: bool) -> Result<Examined> {
         Ok(Examined { node: hostname(), findings: self.runtime()?.examine_network(repair)? })
     }
+
+    /// What is wrong with the firewall and the limits of this machine, whatever runs on it. Blocks.
+    ///
+    /// # Errors
+    /// The kernel or the state on disk cannot be read.
+    pub fn examine_machine(&self) -> Result<Examined> {
+        Ok(Examined { node: hostname(), findings: self.runtime()?.net().examine_machine()? })
+    }
 }
 
 impl Swarm {

@@ -1,10 +1,11 @@
-//! `network doctor`.
+//! `network doctor` and `system check`.
 
 use anyhow::Result;
 use serde_json::{Value, json};
 use skep_engine::networks::Examined;
 
 use crate::args::network::Doctor;
+use crate::args::system::Check;
 use crate::context::{self, Node};
 use crate::format::output::{self, List};
 
@@ -14,7 +15,16 @@ pub(crate) fn run(node: &Node, args: &Doctor) -> Result<i32> {
         false => vec![node.engine().examine_network(args.repair)?],
         true => context::block_on(async { Ok(node.engine().swarm().await?.examine_networks(args.repair).await?) })?,
     };
-    match output::given(args.format.as_deref()) {
+    report(&examined, args.format.as_deref())
+}
+
+/// `system check`: ends with 1 if something is found.
+pub(crate) fn check(node: &Node, args: &Check) -> Result<i32> {
+    report(&[node.engine().examine_machine()?], args.format.as_deref())
+}
+
+fn report(examined: &[Examined], format: Option<&str>) -> Result<i32> {
+    match output::given(format) {
         None => output::print(&examined.iter().map(told).collect::<String>())?,
         Some(format) => {
             let columns = &[("NODE", "Node"), ("PROBLEM", "Problem"), ("REMEDY", "Remedy"), ("REPAIRED", "Repaired")];
