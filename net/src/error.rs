@@ -144,7 +144,7 @@ pub enum Error {
         network: String,
     },
     /// Another container, or the routing mesh, publishes the port.
-    #[error("Bind for {host_ip}:{port} failed: port is already allocated (by {owner})")]
+    #[error("Bind for {host_ip}:{port} failed: port is already allocated (by {owner}): publish another one")]
     PortAllocated {
         /// Address asked for; 0.0.0.0 for all.
         host_ip: IpAddr,

@@ -184,7 +184,10 @@ fn ports_are_given_to_one_only() {
         let first = machine.net.connect(&with_port(1, None, Some(8080))).unwrap();
         assert_eq!(first.ports[0].host_port, 8080);
         let failure = machine.net.connect(&with_port(2, None, Some(8080))).unwrap_err().to_string();
-        assert_eq!(failure, "Bind for 0.0.0.0:8080 failed: port is already allocated (by container c1)");
+        assert_eq!(
+            failure,
+            "Bind for 0.0.0.0:8080 failed: port is already allocated (by container c1): publish another one"
+        );
         assert!(machine.net.sandbox(&id(2)).unwrap().is_none());
         assert_eq!(machine.namespaces().len(), 1);
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8081)).unwrap();

@@ -100,11 +100,13 @@ fn check_unused(view: &View, blob: &Blob) -> Result<(), Error> {
     let live = view.services().values().filter(|service| !service.pending_delete && uses(service));
     let users: Vec<&str> = live.map(|service| Service::name(service)).collect();
     let (kind, name) = (blob.kind, blob.name());
+    let remedy = format!("free it by `service update --{kind}-rm` or `service rm`");
     match users.as_slice() {
         [] => Ok(()),
-        [user] => Err(Error::in_use(format!("{kind} '{name}' is in use by the following service: {user}"))),
-        users => {
-            Err(Error::in_use(format!("{kind} '{name}' is in use by the following services: {}", users.join(", "))))
-        }
+        [user] => Err(Error::in_use(format!("{kind} '{name}' is in use by the following service: {user}: {remedy}"))),
+        users => Err(Error::in_use(format!(
+            "{kind} '{name}' is in use by the following services: {}: {remedy}",
+            users.join(", ")
+        ))),
     }
 }

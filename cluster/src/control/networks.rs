@@ -154,13 +154,15 @@ fn check_unused(view: &View, network: &Network) -> Result<(), Error> {
         && let Some(service) = live().find(|service| service.needs_mesh())
     {
         return Err(Error::in_use(format!(
-            "ingress network {name} cannot be removed because service {} depends on it",
+            "ingress network {name} cannot be removed because service {} depends on it: remove that, or its ports",
             service.name()
         )));
     }
     if let Some(service) = live().find(|service| service.needs_network(&network.id)) {
         let service = service.name();
-        return Err(Error::in_use(format!("network {name} is in use by service {service}")));
+        return Err(Error::in_use(format!(
+            "network {name} is in use by service {service}: remove that, or use `service update --network-rm`"
+        )));
     }
     // Tasks that are on their way out do not hold the network: it goes when the last of them has gone.
     let stays = |task: &Task| {
@@ -176,7 +178,11 @@ fn check_unused(view: &View, network: &Network) -> Result<(), Error> {
     if let Some(attachment) = view.attachments().values().find(|attachment| attachment.network_id == network.id) {
         let (container, node) = (&attachment.container_name, &attachment.node_id);
         let is_down = view.nodes().get(node).is_some_and(|node| node.is_down());
-        let remedy = if is_down { ", which is down: `node rm` it if it is gone for good" } else { "" };
+        let remedy = if is_down {
+            ", which is down: `node rm` it if it is gone for good"
+        } else {
+            ": disconnect or remove it first"
+        };
         return Err(Error::in_use(format!("network {name} is in use by container {container} on node {node}{remedy}")));
     }
     Ok(())

@@ -28,7 +28,10 @@ pub(super) fn check(view: &View, ports: &[PortConfig], own: Option<&str>) -> Res
             (false, true) => " as an ingress port",
         };
         let (number, name, id) = (port.published_port, other.name(), &other.id);
-        return Err(Error::bad_argument(format!("port '{number}' is already in use by service '{name}' ({id}){mode}")));
+        return Err(Error::bad_argument(format!(
+            "port '{number}' is already in use by service '{name}' ({id}){mode}: publish another one, or free it by \
+             `service update --publish-rm`"
+        )));
     }
     Ok(())
 }

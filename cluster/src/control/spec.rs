@@ -602,6 +602,7 @@ mod tests {
 
     #[test]
     fn a_published_port_is_taken_once() {
+        let remedy = "publish another one, or free it by `service update --publish-rm`";
         let mut view = View::default();
         let web = Service {
             id: "w1".into(),
@@ -614,11 +615,11 @@ mod tests {
         view.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         assert_eq!(
             check(&view, spec("other", vec![port(8080, PublishMode::Ingress)])),
-            Err("port '8080' is already in use by service 'web' (w1)".into())
+            Err(format!("port '8080' is already in use by service 'web' (w1): {remedy}"))
         );
         assert_eq!(
             check(&view, spec("other", vec![port(9090, PublishMode::Ingress)])),
-            Err("port '9090' is already in use by service 'host' (h1) as a host-published port".into())
+            Err(format!("port '9090' is already in use by service 'host' (h1) as a host-published port: {remedy}"))
         );
         assert_eq!(check(&view, spec("other", vec![port(9090, PublishMode::Host)])), Ok(()));
         assert_eq!(check(&view, spec("other", vec![port(0, PublishMode::Ingress)])), Ok(()));

@@ -280,7 +280,7 @@ async fn a_secret_stays_while_a_service_may_need_it() {
         control.remove_blob(Request::new(request)).await
     };
     let refused = remove().await.unwrap_err();
-    assert_eq!(refused.to_string(), "secret 'db' is in use by the following service: app");
+    assert!(refused.to_string().starts_with("secret 'db' is in use by the following service: app: free it by"));
     assert_eq!(refused.kind(), InUse);
 
     let version = store.view().services()[made.id.as_str()].meta.version;
@@ -421,7 +421,7 @@ async fn a_version_stays_while_a_task_has_it() {
     }
     let request = RemoveBlobRequest { kind: BlobKind::Secret.into(), r#ref: "db".into() };
     let refused = control.remove_blob(Request::new(request)).await.unwrap_err();
-    assert_eq!(refused.to_string(), "secret 'db' is in use by the following service: rolls");
+    assert!(refused.to_string().starts_with("secret 'db' is in use by the following service: rolls: free it by"));
 }
 
 #[tokio::test]

@@ -97,7 +97,7 @@ fn a_taken_port_is_told_and_given_when_it_is_free() {
     world.add_service("a", published(replicated(1, "nginx"), 8080)).unwrap();
     world.ticks(4);
     let taken = world.add_service("b", published(replicated(1, "nginx"), 8080)).unwrap_err();
-    assert_eq!(taken.message(), "port '8080' is already in use by service 'a' (a)");
+    assert!(taken.message().starts_with("port '8080' is already in use by service 'a' (a): publish another"));
     // A leader that had not seen the first yet has let it in.
     let spec = published(replicated(1, "nginx"), 8080);
     world.commit(vec![create(Service { id: "b".into(), spec, spec_version: 1, ..Service::default() })]);

@@ -591,7 +591,10 @@ fn host_mode_ports_lead_over_the_gateway_bridge() {
         second.endpoints[0].address = Some(app(31));
         second.ports[0].host_port = Some(8080);
         let failure = nodes[0].run(|net| net.connect(&second)).unwrap_err().to_string();
-        assert_eq!(failure, "Bind for 0.0.0.0:8080 failed: port is already allocated (by service web)");
+        assert_eq!(
+            failure,
+            "Bind for 0.0.0.0:8080 failed: port is already allocated (by service web): publish another one"
+        );
         // A port of a container that a service asks for later stays the container's, and that is told.
         let mut later = intent(&nodes, &nodes[0], &[]);
         later.services.change(|it| it.network == network(INGRESS), |it| it.ports[0].published = 8090);

@@ -21,8 +21,9 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     }
     let bytes = spec.encoded_len() as u64;
     if bytes > SPEC_BYTES_MAX {
+        let which = if name.is_empty() { "the new service".to_owned() } else { format!("service {name:?}") };
         return Err(Error::bad_argument(format!(
-            "service {name:?}: its specification has {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: keep what is large in \
+            "{which}: its specification has {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: keep what is large in \
              a config, and use that"
         )));
     }
@@ -123,6 +124,8 @@ mod tests {
             error.starts_with("service \"web\": its specification has 9437") && error.contains("config"),
             "{error}"
         );
+        large.annotations.get_or_insert_default().name.clear();
+        assert!(check(&large).is_err_and(|error| error.to_string().starts_with("the new service: its")));
         large.annotations.get_or_insert_default().labels = label(500 << 10);
         assert!(check(&large).is_ok());
     }
