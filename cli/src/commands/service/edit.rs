@@ -53,7 +53,7 @@ pub(crate) fn of_flags(args: &Update) -> Result<Edit> {
             added: args.device_add.iter().map(|text| device(text)).collect::<Result<_>>()?,
         },
         security_opt: Change {
-            removed: args.security_opt_rm.clone(),
+            removed: security_options(&args.security_opt_rm)?,
             added: security_options(&args.security_opt_add)?,
         },
         mounts: Change { removed: args.mount_rm.clone(), added: args.mount_add.iter().map(to_docker).collect() },
@@ -156,5 +156,14 @@ mod tests {
     fn sysctls_and_ulimits_go_as_they_came() {
         let edit = read("skep service update --sysctl-rm net.a=1 --sysctl-rm net.b --ulimit-rm core=1:2 web");
         assert_eq!([edit.sysctls.removed, edit.ulimits.removed].concat(), ["net.a", "net.b", "core"]);
+    }
+
+    #[test]
+    fn a_seccomp_profile_goes_by_the_file_that_it_came_by() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "{}").unwrap();
+        let path = file.path().display();
+        let edit = read(&format!("skep service update --security-opt-rm seccomp={path} --security-opt-rm seccomp web"));
+        assert_eq!(edit.security_opt.removed, ["seccomp={}", "seccomp"]);
     }
 }
