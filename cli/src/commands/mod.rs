@@ -88,12 +88,9 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
         Command::Service(command) => service::dispatch(node, command),
         Command::Stack(command) => stack::dispatch(node, command),
         Command::Compose(args) => compose::dispatch(node, *args),
-        Command::System(system::Command::Info(args)) | Command::Info(args) => info::run(node, &args),
-        Command::System(system::Command::Events(args)) | Command::Events(args) => events::run(node, &args),
-        Command::System(system::Command::Check(args)) => network::doctor::check(node, &args),
-        Command::System(system::Command::Df(args)) => df::run(node, &args),
-        Command::System(system::Command::Halt) => Ok(node.engine().halt_containers().map(|()| 0)?),
-        Command::System(system::Command::Prune(args)) => prune::run(node, &args),
+        Command::System(command) => of_system(node, command),
+        Command::Info(args) => info::run(node, &args),
+        Command::Events(args) => events::run(node, &args),
         Command::Version(args) => version::run(&args),
         Command::Completion(args) => completion::run(&args),
         Command::Man(args) => man::run(&args),
@@ -143,5 +140,16 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
         Command::Search(args) => image::search::run(node, &args),
         Command::Login(args) => image::login::login(node, &args),
         Command::Logout(args) => image::login::logout(&args),
+    }
+}
+
+fn of_system(node: &Node, command: system::Command) -> Result<i32> {
+    match command {
+        system::Command::Check(args) => network::doctor::check(node, &args),
+        system::Command::Df(args) => df::run(node, &args),
+        system::Command::Events(args) => events::run(node, &args),
+        system::Command::Halt => Ok(node.engine().halt_containers().map(|()| 0)?),
+        system::Command::Info(args) => info::run(node, &args),
+        system::Command::Prune(args) => prune::run(node, &args),
     }
 }
