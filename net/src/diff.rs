@@ -256,6 +256,9 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
     });
     let pairs: Vec<(&Place, &Space, &Space)> = pairs.collect();
     for (place, old, new) in &pairs {
+        remove_links(place, old, new, is_sealed, &mut ops);
+    }
+    for (place, old, new) in &pairs {
         remove_traffic(place, old, new, &mut ops);
     }
     for (place, old, new) in &pairs {
@@ -263,7 +266,9 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
     }
     for (place, old, new) in &pairs {
         let goes = *place != &Place::Host && !desired.places.contains_key(place);
-        remove_links(place, old, new, goes, &mut ops);
+        // A bridge goes with its namespace: the kernel takes some 30 milliseconds for each link.
+        let is_spared = |link: &Link| link.kind == LinkKind::Loopback || goes && link.kind == LinkKind::Bridge;
+        remove_links(place, old, new, |link| !is_spared(link) && !is_sealed(link), &mut ops);
     }
     for (place, old, new) in &pairs {
         set_defaults(place, old, new, &mut ops);
@@ -393,12 +398,15 @@ fn part_with_backends(
     }
 }
 
-/// Links that go. One end of a pair of veths takes the other along; that both are named is fine. A bridge goes with its
-/// namespace, if that `goes`: the kernel takes some 30 milliseconds for each link.
-fn remove_links(place: &Place, old: &Space, new: &Space, goes: bool, ops: &mut Vec<Op>) {
+/// Whether it is the tunnel of an encrypted overlay, as only those do without checksums. It must not outlast the rules that seal.
+fn is_sealed(link: &Link) -> bool {
+    matches!(link.kind, LinkKind::Vxlan { checksums: false, .. })
+}
+
+/// Those of the chosen links that go. One end of a pair of veths takes the other along; that both are named is fine.
+fn remove_links(place: &Place, old: &Space, new: &Space, chosen: impl Fn(&Link) -> bool, ops: &mut Vec<Op>) {
     for (name, link) in &old.links {
-        let stays = link.kind == LinkKind::Loopback || goes && link.kind == LinkKind::Bridge;
-        if !stays && !survives(name, old, new) {
+        if chosen(link) && !survives(name, old, new) {
             ops.push(Op::RemoveLink { place: place.clone(), link: name.clone() });
         }
     }

@@ -244,7 +244,7 @@ fn plan_of(octets: &[u8]) -> Plan {
                 vni: 4096 + u32::from(next() % 2),
                 port: 4789 + u16::from(next() % 2),
                 local: Ipv4Addr::LOCALHOST,
-                checksums: true,
+                checksums: next() % 2 > 0,
             };
             let master = space.links.contains_key("br0").then(|| "br0".to_owned());
             space.links.insert("vxlan0".to_owned(), Link { master, ..Link::new(kind) });
@@ -361,6 +361,19 @@ fn rules_are_there_before_a_link_comes_up_and_traffic_stops_before_links_go() {
     assert!(services < position(&down, &|op| matches!(op, Op::RemoveLink { .. })));
     assert!(!down.iter().any(|op| op.link() == Some("br0")), "it goes with its namespace");
     assert_eq!(position(&down, &|op| matches!(op, Op::RemoveNamespace { .. })), down.len() - 1);
+}
+
+#[test]
+fn the_tunnel_of_an_encrypted_overlay_goes_before_the_rules() {
+    let mut plan = Plan::default();
+    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, checksums: false };
+    plan.space(&Place::Named("a".to_owned())).links.insert("vxlan0".to_owned(), Link::new(tunnel));
+    plan.space(&Place::Host).firewall = Some(Firewall::new(Ruleset::default()));
+    let ops = diff(&plan, &Plan::default());
+    assert!(
+        matches!(ops[..], [Op::RemoveLink { .. }, Op::RemoveFirewall { .. }, Op::RemoveNamespace { .. }]),
+        "{ops:?}"
+    );
 }
 
 #[test]
