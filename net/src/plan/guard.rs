@@ -19,7 +19,7 @@ use crate::nft::{Chain, Data, E, Hook, Key, Map, Rule, Ruleset};
 use crate::results::Endpoint;
 use crate::state::{SandboxRecord, State};
 use crate::store::NetworkDefinition;
-use crate::{ipv6, names};
+use crate::{ipv6, names, xfrm};
 
 /// What is whose: port, MAC address, and with it an address of each family.
 const OWN: &str = "own";
@@ -173,8 +173,15 @@ fn on_overlay(state: &State, network: &OverlayIntent) -> Firewall {
     let has_port = network.lb_address.is_some() && !network.ingress;
     let balancer = has_port.then(|| names::veth("balancer", network.id.as_str()));
     let to_others = vec![E::Verdict(Verdict::Goto(OTHERS.to_owned()))];
-    let chains = vec![Chain::plain(OTHERS.to_owned(), others), guarding(balancer, &to_others)];
+    let mut chains = vec![Chain::plain(OTHERS.to_owned(), others), guarding(balancer, &to_others)];
+    chains.extend(network.encrypted.then(seal));
     Firewall::new(Ruleset { layer: Layer::Frames, maps: own(&legs(state, &network.id)), chains })
+}
+
+/// A tunnel looks for its way, and for what seals, by the frame's mark: so it does when somebody has flushed the host's rules, too.
+fn seal() -> Chain {
+    let mark = rule([ruleset::outgoing_link(names::OVERLAY_VXLAN, true), ruleset::set_mark(xfrm::MARK)]);
+    Chain::base("seal", "filter", Hook::Postrouting, 0, vec![mark])
 }
 
 /// What is whose.

@@ -602,25 +602,25 @@ fn encrypted_networks_carry_nothing_in_plain_text() {
     let client = container_of(one, "node1");
     let far = wait_names(one, &client, "tasks.node2", 1)[0].to_string();
     let ping = || one.skep(&["exec", &client, "ping", "-c", "1", "-W", "2", "-s", "1200", &far]);
+    let no_rules: &[&str] = &["nft", "flush", "table", "ip", "skep"];
+    let no_policies: &[&str] = &["ip", "xfrm", "policy", "flush"];
+    let answers = |what: &str, expected: bool, spoil: &[&[&str]]| {
+        wait_until(Duration::from_secs(30), what, || {
+            spoil.iter().for_each(|words| drop(one.namespace.tool(words).unwrap()));
+            let said = ping();
+            ((said.code == 0) == expected).then_some(()).ok_or(said.to_string())
+        });
+    };
     let capture = lab.capture(2, &["udp", "port", "4789", "or", "esp"]).unwrap();
-    wait_until(Duration::from_secs(30), "the other node's task to answer", || {
-        let said = ping();
-        (said.code == 0).then_some(()).ok_or(said.to_string())
-    });
+    answers("the other node's task to answer", true, &[]);
+    answers("packets to be sealed without the host's rules", true, &[no_rules]);
     let seen = capture.finish().unwrap();
     let secret = seen.lines().filter(|line| line.contains("ESP(")).count();
     assert!(secret >= 2 && !seen.contains("10.0.1."), "{seen}");
 
-    // Who sends in plain text is not heard. The agent puts the rule back, soon.
-    wait_until(Duration::from_secs(30), "plain text to be dropped", || {
-        one.namespace.tool(&["nft", "flush", "chain", "ip", "skep", "seal"]).unwrap();
-        let said = ping();
-        (said.code != 0).then_some(()).ok_or(said.to_string())
-    });
-    wait_until(Duration::from_secs(30), "the rule to be put back", || {
-        let said = ping();
-        (said.code == 0).then_some(()).ok_or(said.to_string())
-    });
+    // Who sends in plain text is not heard. The agent puts everything back, soon.
+    answers("plain text to be dropped", false, &[no_rules, no_policies]);
+    answers("all to be put back", true, &[]);
     one.skep(&["service", "rm", "node1", "node2"]).ok();
     one.skep(&["network", "rm", "secret"]).ok();
     wait_until(Duration::from_secs(30), "the keys to go with the network", || {
