@@ -173,6 +173,8 @@ pub(crate) struct Kernel {
     pub(crate) guards_bridges: bool,
     /// Whether the connections of a service can have a time-out of their own.
     pub(crate) times_services: bool,
+    /// Whether a rule can tell that a packet is going to be sealed (`NFT_RT_XFRM`).
+    pub(crate) foresees_sealing: bool,
 }
 
 impl Kernel {
@@ -182,6 +184,7 @@ impl Kernel {
             filters_bridged: is(&format!("/proc/sys/net/bridge/{calls}"), b"1"),
             forwards_for_us: paths.forwarding(family).exists() || is(&format!("/proc/sys/{forwarding}"), b"0"),
         };
+        let release = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
         Self {
             ipv4: treatment(Family::Ipv4, "bridge-nf-call-iptables", FORWARDING),
             // The kernel finds a setting among those of all namespaces, one after the other.
@@ -190,20 +193,24 @@ impl Kernel {
                 false => Treatment::default(),
             },
             has_ipv6: sysctl::has_ipv6(),
-            delays_reuse: nix::sys::utsname::uname()
-                .is_ok_and(|names| delays_reuse(&names.release().to_string_lossy())),
+            delays_reuse: release.as_deref().is_ok_and(delays_reuse),
             guards_bridges: !paths.unguarded().exists(),
             times_services: !paths.untimed().exists(),
+            foresees_sealing: release.is_ok_and(|release| !is_before(&release, &[4, 20])),
         }
     }
 }
 
 /// That ended with Linux 5.9 ("ipvs: allow connection reuse for unconfirmed conntrack"), and with RHEL 8.5.
 fn delays_reuse(release: &str) -> bool {
-    let numbers: Vec<u32> = release.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
     let mended: &[u32] =
         if release.starts_with("4.18.0-") && release.contains(".el8") { &[4, 18, 0, 348] } else { &[5, 9] };
-    numbers.as_slice() < mended
+    is_before(release, mended)
+}
+
+fn is_before(release: &str, version: &[u32]) -> bool {
+    let numbers: Vec<u32> = release.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
+    numbers.as_slice() < version
 }
 
 /// All records.

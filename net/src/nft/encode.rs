@@ -371,6 +371,7 @@ fn name(expression: &Expression) -> &'static str {
         Expression::Conntrack { .. } | Expression::SetConnectionMark { .. } | Expression::SetZone { .. } => "ct",
         Expression::SetTimeOut(_) => "objref",
         Expression::DestinationType { .. } => "fib",
+        Expression::Route { .. } => "rt",
         Expression::Payload { .. } => "payload",
         Expression::Compare { .. } => "cmp",
         Expression::Mask { .. } => "bitwise",
@@ -389,7 +390,7 @@ fn name(expression: &Expression) -> &'static str {
 
 fn put(data: &mut Message, expression: &Expression, maps: &[Map]) {
     match expression {
-        Expression::Meta { key, word } | Expression::Conntrack { key, word } => {
+        Expression::Meta { key, word } | Expression::Conntrack { key, word } | Expression::Route { key, word } => {
             data.u32_be(1, FIRST_WORD + word);
             data.u32_be(2, *key);
         }

@@ -169,6 +169,8 @@ pub(crate) enum Expression {
     Verdict(Verdict),
     /// Loads the map's value for word 0 on as the port that goes with an IPv6 address, or ends the rule.
     PortInMap { map: String },
+    /// Loads something about the packet's route.
+    Route { key: u32, word: u32 },
 }
 
 /// `NFT_META_MARK` and its kin, linux/netfilter/nf_tables.h.
@@ -177,6 +179,7 @@ const META_IIFNAME: u32 = 6;
 const META_OIFNAME: u32 = 7;
 const META_L4PROTO: u32 = 16;
 const META_SECPATH: u32 = 25;
+const RT_XFRM: u32 = 4;
 const CT_STATE: u32 = 0;
 const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
@@ -558,6 +561,11 @@ pub(crate) fn identifier(vni: u32) -> [u8; 4] {
 /// `meta secpath missing`: no IPsec was around it.
 pub(crate) fn came_unsealed() -> Rule {
     vec![Expression::Meta { key: META_SECPATH, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
+}
+
+/// `rt ipsec missing`: no IPsec will be around it.
+pub(crate) fn leaves_unsealed() -> Rule {
+    vec![Expression::Route { key: RT_XFRM, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
 }
 
 /// `meta mark set MARK`.

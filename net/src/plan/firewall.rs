@@ -37,14 +37,14 @@ pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
     let mut ruleset =
         if networks.is_empty() { Ruleset::default() } else { for_bridges(state, &networks, Family::Ipv4) };
     if let Some(node) = &state.node {
-        ruleset.chains.extend(seal(&node.intent));
+        ruleset.chains.extend(seal(state, &node.intent));
         strangers::keep_out(node, &mut ruleset);
     }
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 
-/// Packets of encrypted overlays are marked, for the kernel to seal them; those that come in unsealed are dropped.
-fn seal(intent: &NodeIntent) -> Vec<Chain> {
+/// Packets of encrypted overlays are marked, for the kernel to seal them; those that come in unsealed, or would leave so, are dropped.
+fn seal(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     let encrypted: Vec<&OverlayIntent> = intent.networks.iter().filter(|network| network.encrypted).collect();
     if encrypted.is_empty() {
         return Vec::new();
@@ -53,11 +53,17 @@ fn seal(intent: &NodeIntent) -> Vec<Chain> {
         encrypted.iter().map(|network| rule([ruleset::tunnelled(intent.data_path_port, network.vni), end()])).collect()
     };
     let drop_unsealed = || rule([ruleset::came_unsealed(), ruleset::discard()]);
-    vec![
+    let mut chains = vec![
         // Its kind has the kernel look for the way anew, and with it for what seals.
         Chain::base("seal", "route", Hook::Output, -150, each(&|| ruleset::set_mark(xfrm::MARK))),
         Chain::base("unsealed", "filter", Hook::Input, 0, each(&drop_unsealed)),
-    ]
+    ];
+    if state.kernel.foresees_sealing {
+        // Somebody may have flushed the policies, or his rules, which come before these, give packets another mark.
+        let keep_in = || rule([ruleset::leaves_unsealed(), ruleset::discard()]);
+        chains.push(Chain::base("keep-in", "filter", Hook::Output, 1000, each(&keep_in)));
+    }
+    chains
 }
 
 /// The host's table for IPv6; none when nothing is on any local network that has it.

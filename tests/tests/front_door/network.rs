@@ -613,6 +613,10 @@ fn encrypted_networks_carry_nothing_in_plain_text() {
     };
     let capture = lab.capture(2, &["udp", "port", "4789", "or", "esp"]).unwrap();
     answers("the other node's task to answer", true, &[]);
+    if !std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap().starts_with("4.") {
+        answers("packets to be kept in without a policy", false, &[no_policies]);
+        answers("the policies to be put back", true, &[]);
+    }
     answers("packets to be sealed without the host's rules", true, &[no_rules]);
     let seen = capture.finish().unwrap();
     let secret = seen.lines().filter(|line| line.contains("ESP(")).count();
