@@ -30,6 +30,7 @@ use crate::{rootless, shim};
 pub fn dispatch() -> Option<i32> {
     // Where that cannot be done, those who stay for long close them all the same.
     sys::set_close_on_exec_from(3).ok();
+    sys::heed_children();
     let mut arguments = std::env::args_os();
     if arguments.next().is_some_and(|name| name == init::NAME) {
         return Some(init::main(arguments));

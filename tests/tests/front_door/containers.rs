@@ -80,6 +80,9 @@ fn exit_codes_are_dockers() {
     run(&["/etc"]).fails(126);
     node.skep(&["run", "-d", "--name", "codes", "busybox", "sleep", "1000"]).ok();
     node.skep(&["exec", "codes", "sh", "-c", "exit 9"]).fails(9);
+    let mut heedless = Command::new("/usr/bin/perl");
+    heedless.args(["-e", "$SIG{CHLD} = 'IGNORE'; exec @ARGV"]);
+    program::run(&mut node.command_by(heedless, &["exec", "codes", "sh", "-c", "exit 9"])).unwrap().fails(9);
     node.skep(&["exec", "codes", "no-such-program"]).fails(127);
     node.skep(&["exec", "codes", "/etc/passwd"]).fails(126);
     node.skep(&["kill", "codes"]).ok();

@@ -246,6 +246,12 @@ pub(crate) fn reset_signals() {
     };
 }
 
+/// Has the kernel tell of children's ends, and keep their exit codes. It does neither while SIGCHLD is ignored, which exec hands on.
+pub(crate) fn heed_children() {
+    // SAFETY: no handler is installed, and the call cannot fail for this signal.
+    unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
+}
+
 /// Removes one capability from the bounding set.
 pub(crate) fn drop_bounding(capability: u32) -> io::Result<()> {
     // SAFETY: PR_CAPBSET_DROP takes integers.
