@@ -6,6 +6,7 @@
 use skep_common::error::chain_of;
 use skep_common::files::load;
 
+use crate::diff::Op;
 use crate::error::Result;
 use crate::landmarks::{self, Landmarks};
 use crate::linux::Linux;
@@ -33,7 +34,7 @@ impl Net {
         }
     }
 
-    /// Looks at everything and puts right what others have changed, as [`Net::apply_node`] does in a swarm: for an agent that is in none.
+    /// Looks at everything, and puts it right if others have damaged the host's side: for an agent that is in no swarm.
     ///
     /// # Errors
     /// The state or the kernel cannot be read.
@@ -41,16 +42,18 @@ impl Net {
         if self.uplink.is_some() || self.record_names()?.is_empty() {
             return Ok(());
         }
+        let is_damaged = |state: &State| -> Result<bool> {
+            let (_, ops) = self.look(state, self.vigil().listen(), &mut Linux::new(&self.paths))?;
+            Ok(is_host_damaged(&ops))
+        };
         outside_of_event_loops(|| {
             // Without the lock, so that no container waits. What one changes meanwhile looks like damage.
-            let state = self.state()?;
-            let looked = self.look(&state, self.vigil().listen(), &mut Linux::new(&self.paths));
-            if looked.is_ok_and(|(_, ops)| ops.is_empty()) {
+            if !is_damaged(&self.state()?).unwrap_or(true) {
                 return Ok(());
             }
             let Some(_lock) = self.paths.hold_if_free()? else { return Ok(()) };
             let state = self.state()?;
-            if state.node.is_none() {
+            if state.node.is_none() && is_damaged(&state)? {
                 self.repair_for_others(&state, self.vigil().listen(), &mut Linux::new(&self.paths));
             }
             Ok(())
@@ -120,6 +123,18 @@ impl Net {
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }
+}
+
+/// Whether it takes `ops` for more than what containers have done to their own links, as routers and virtual machines do. A pair
+/// whose inner end was renamed would be made anew on the host, too.
+fn is_host_damaged(ops: &[Op]) -> bool {
+    let of_host = || ops.iter().filter(|op| op.place() == Place::Host);
+    let renewed: Vec<&str> = of_host().filter(|op| matches!(op, Op::RemoveLink { .. })).filter_map(Op::link).collect();
+    let settings: Vec<String> = renewed.iter().copied().map(plan::without_ipv6).collect();
+    of_host().any(|op| match op {
+        Op::SetSysctls { values, .. } => values.keys().any(|name| !settings.contains(name)),
+        _ => op.link().is_none_or(|link| !renewed.contains(&link)),
+    })
 }
 
 /// A command may be in another network namespace than the containers' `bridges`. Their ports outlast them.

@@ -159,3 +159,17 @@ fn single_rules_links_and_addresses_come_back_with_the_next_command() {
         assert_eq!([looks(), looks()], [true, false]);
     });
 }
+
+#[test]
+fn what_a_container_does_to_its_own_link_is_no_damage() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let web = common::connect_web(&machine, "bridge", None);
+        let inside = |line: &str| in_namespace(&web.namespace, || run("sh", &["-c", line])).unwrap();
+        for change in ["ip link set eth0 down mtu 1300", "ip link set eth0 name wan"] {
+            inside(change);
+            machine.net.look_after().unwrap();
+            assert!(inside("ip link").contains("mtu 1300"), "{change}");
+        }
+    });
+}
