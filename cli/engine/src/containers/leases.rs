@@ -242,7 +242,10 @@ async fn wait_for(net: &Net, network: &str, has_come: impl Fn() -> Result<bool>)
         let mut is_late = || now > *begun.get_or_insert(now) + OUTCOME_PATIENCE;
         match outcome {
             Some(None) if is_known => return Ok(()),
-            Some(Some(reason)) if is_late() => return Err(Error::new(ErrorKind::Unavailable, reason)),
+            // One that is not even on record may wait for another to go, whose tasks take their time.
+            Some(Some(reason)) if is_known && is_late() || now > deadline => {
+                return Err(Error::new(ErrorKind::Unavailable, reason));
+            }
             None if is_known && is_late() => return Ok(()),
             _ if now > deadline => return Ok(net.inspect_network(network).map(drop)?),
             _ => {}
