@@ -32,18 +32,29 @@ pub(crate) fn make_room() {
 }
 
 /// Has the legs on bridges that a container did not have `before` tell their addresses again: when they came up and did so, their
-/// ports let nothing through yet.
+/// ports let nothing through yet. Those on overlays tell nobody, so their bridges forget where they knew the address to be.
 pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&SandboxRecord>, linux: &mut Linux) {
     let is_new = |leg: &Endpoint| before.is_none_or(|before| !before.sandbox.endpoints.contains(leg));
-    let legs = record.sandbox.endpoints.iter();
-    for leg in legs.filter(|leg| leg.is_bridged() && plan::is_announced(state, leg) && is_new(leg)) {
-        if let Err(failure) = announce_leg(record, leg, linux) {
+    for leg in record.sandbox.endpoints.iter().filter(|leg| is_new(leg)) {
+        let told = match leg.overlay {
+            true => unlearn(state, leg, linux),
+            false if leg.is_bridged() && plan::is_announced(state, leg) => announce_leg(record, leg, linux),
+            false => Ok(()),
+        };
+        if let Err(failure) = told {
             tracing::debug!(%failure, "neighbours learn of an address by themselves");
         }
     }
 }
 
-/// A link does so whenever it is given a MAC address, also its own (`arp_notify`, `ndisc_notify` in the kernel's ip-sysctl).
+/// A late frame of the address' last holder may have taught the bridge that it is behind the tunnel: a server that only listens would
+/// get nothing for five minutes.
+fn unlearn(state: &State, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
+    let (place, operation) = (state.overlay_place(&leg.network), || format!("unlearn {}", leg.mac));
+    linux.on_link(&place, names::OVERLAY_VXLAN, operation, |socket, tunnel| route::unlearn(socket, tunnel, leg.mac.0))
+}
+
+/// A link tells its addresses whenever it is given a MAC address, also its own (`arp_notify`, `ndisc_notify` in the kernel's ip-sysctl).
 fn announce_leg(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (id, operation) = (&record.intent.id, || format!("announce {}", leg.interface));
     linux.on_link(&Place::Host, &names::veth(id.as_str(), leg.network.as_str()), operation, |socket, port| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use nix::mount::{MntFlags, umount2};
 
 use super::common::{ask, ask_patiently, inside, on_a_host};
-use super::{TASKS, app, apply, half_each, intent, leave_quietly, running, serve, spread};
+use super::{TASKS, app, apply, connect_task, half_each, intent, leave_quietly, running, serve, spread, wire};
 
 #[test]
 fn applying_again_does_nothing_and_damage_is_repaired() {
@@ -124,6 +124,21 @@ fn ways_to_other_nodes_are_put_back() {
             assert_ne!(repair(), 0, "{damage}");
             ask_patiently(Some(&tasks[0].namespace), app(5), 80);
         }
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_task_is_reached_whose_address_was_last_heard_from_another_node() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        apply(&nodes, &TASKS);
+        // Sticky, as these tasks have IPv6 and so do not keep silent.
+        let learnt = format!("fdb add {} dev vxlan0 master dynamic sticky", skep_net::mac_of(app(5)));
+        inside(&nodes[1].net.paths().namespace("1-app0000000"), "bridge", &learnt.split(' ').collect::<Vec<_>>());
+        let tasks = TASKS.map(|task| connect_task(&nodes, task));
+        let _servers = serve(&tasks);
+        ask_patiently(Some(&tasks[0].namespace), app(5), 80);
         leave_quietly(&nodes);
     });
 }
