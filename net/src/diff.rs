@@ -398,9 +398,9 @@ fn part_with_backends(
     }
 }
 
-/// Whether it is the tunnel of an encrypted overlay, as only those do without checksums. It must not outlast the rules that seal.
+/// Whether it is the tunnel of an encrypted overlay, which must not outlast the rules that seal.
 fn is_sealed(link: &Link) -> bool {
-    matches!(link.kind, LinkKind::Vxlan { checksums: false, .. })
+    matches!(link.kind, LinkKind::Vxlan { sealed: true, .. })
 }
 
 /// Those of the chosen links that go. One end of a pair of veths takes the other along; that both are named is fine.

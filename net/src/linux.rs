@@ -230,13 +230,13 @@ impl Linux {
                 let new = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
                 self.add_from_host(place, name, link, parent.sharing.driver().name(), &new)
             }
-            LinkKind::Vxlan { vni, port, local, checksums } => {
+            LinkKind::Vxlan { vni, port, local, sealed } => {
                 let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
                 let new = NewLink::Vxlan {
                     vni: *vni,
                     port: *port,
                     local: *local,
-                    checksums: *checksums,
+                    checksums: !*sealed,
                     namespace: namespace.as_fd(),
                 };
                 // Its packets leave through the host's namespace.

@@ -256,8 +256,9 @@ pub(crate) enum LinkKind {
         vni: u32,
         port: u16,
         local: Ipv4Addr,
-        /// Of UDP. They cover the addresses, and who translates those cannot correct a sealed one; a seal checks more anyway.
-        checksums: bool,
+        /// It is of an encrypted overlay, and sends no checksums of UDP: they cover the addresses, and who translates those cannot
+        /// correct a sealed one. A seal checks more anyway.
+        sealed: bool,
     },
     /// Seen, never planned.
     Other,

@@ -267,7 +267,7 @@ fn kind_of(link: &KernelLink, parents: &BTreeMap<u32, String>) -> LinkKind {
             vni: link.vni.unwrap_or(0),
             port: link.port.unwrap_or(0),
             local: link.local.unwrap_or(Ipv4Addr::UNSPECIFIED),
-            checksums: link.checksums,
+            sealed: !link.checksums,
         },
         _ if link.name == "lo" => LinkKind::Loopback,
         _ => LinkKind::Other,

@@ -244,7 +244,7 @@ fn plan_of(octets: &[u8]) -> Plan {
                 vni: 4096 + u32::from(next() % 2),
                 port: 4789 + u16::from(next() % 2),
                 local: Ipv4Addr::LOCALHOST,
-                checksums: next() % 2 > 0,
+                sealed: next() % 2 > 0,
             };
             let master = space.links.contains_key("br0").then(|| "br0".to_owned());
             space.links.insert("vxlan0".to_owned(), Link { master, ..Link::new(kind) });
@@ -346,7 +346,7 @@ fn rules_are_there_before_a_link_comes_up_and_traffic_stops_before_links_go() {
     let mut plan = Plan::default();
     let place = Place::Named("a".to_owned());
     let space = plan.space(&place);
-    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, checksums: true };
+    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, sealed: false };
     space.links.insert("br0".to_owned(), Link::new(LinkKind::Bridge));
     space.links.insert("vxlan0".to_owned(), Link::new(tunnel));
     space.firewall = Some(Firewall::new(Ruleset::default()));
@@ -366,7 +366,7 @@ fn rules_are_there_before_a_link_comes_up_and_traffic_stops_before_links_go() {
 #[test]
 fn the_tunnel_of_an_encrypted_overlay_goes_before_the_rules() {
     let mut plan = Plan::default();
-    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, checksums: false };
+    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, sealed: true };
     plan.space(&Place::Named("a".to_owned())).links.insert("vxlan0".to_owned(), Link::new(tunnel));
     plan.space(&Place::Host).firewall = Some(Firewall::new(Ruleset::default()));
     let ops = diff(&plan, &Plan::default());

@@ -82,7 +82,7 @@ fn overlay(
         vni: network.vni,
         port: node.intent.data_path_port,
         local: node.tunnel_address,
-        checksums: !network.encrypted,
+        sealed: network.encrypted,
     };
     let tunnel = Link { mtu: Some(mtu), master: Some(names::OVERLAY_BRIDGE.to_owned()), ..Link::new(tunnel) };
     space.links.insert(names::OVERLAY_BRIDGE.to_owned(), bridge);

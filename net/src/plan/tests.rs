@@ -201,7 +201,7 @@ fn only_endpoints_elsewhere_have_forwarding_and_neighbours() {
     assert_eq!(addresses, [IpAddr::from([10, 0, 1, 5]), IpAddr::from([10, 0, 1, 6])]);
     assert!(space.forwarding.values().all(|node| *node == THERE));
     assert_eq!(space.links["vxlan0"].mtu, Some(1450));
-    assert_eq!(space.links["vxlan0"].kind, LinkKind::Vxlan { vni: 4097, port: 4789, local: HERE, checksums: true });
+    assert_eq!(space.links["vxlan0"].kind, LinkKind::Vxlan { vni: 4097, port: 4789, local: HERE, sealed: false });
 }
 
 #[test]
@@ -589,5 +589,5 @@ fn behind_a_translation_packets_are_sealed_by_the_address_that_they_have_here() 
     assert!(translated.policies.values().eq(direct.policies.values()), "the others know it by the same number");
     let plan = planned(&state);
     let mut links = plan.places.values().flat_map(|space| space.links.values());
-    assert!(!links.any(|link| matches!(link.kind, LinkKind::Vxlan { checksums: true, .. })));
+    assert!(!links.any(|link| matches!(link.kind, LinkKind::Vxlan { sealed: false, .. })));
 }
