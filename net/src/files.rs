@@ -15,6 +15,7 @@
 //! RUN_ROOT/net/untimed           there once it has refused time-outs of single services
 //! RUN_ROOT/net/.lock             held over every change of sandboxes, node and kernel
 //! RUN_ROOT/net/.waiting          shared by those who wait for that lock
+//! RUN_ROOT/net/.leaving          held by the one container that may wait for it in order to leave its networks
 //! RUN_ROOT/net/uplink.json       the program that leads an ordinary user's containers out; .uplink: its lock
 //! RUN_ROOT/netns/<name>          bind-mounted network namespaces
 //! RUN_ROOT/dns/<network>.json    DNS records, read by the shims; <network>.amended: those that have changed since
@@ -141,6 +142,10 @@ impl NetPaths {
         self.run_root.join("net/.waiting")
     }
 
+    fn leaving(&self) -> PathBuf {
+        self.run_root.join("net/.leaving")
+    }
+
     /// Keeps others from changing sandboxes, node and kernel.
     ///
     /// # Errors
@@ -149,7 +154,23 @@ impl NetPaths {
         self.hold_within(PATIENCE)
     }
 
-    /// The same, unless somebody does so now.
+    /// The same for a container that has ended. Those come by the hundred, and queue by themselves: who starts one or changes the
+    /// balancers waits for one of them, not for all.
+    pub(crate) fn hold_for_leaving(&self) -> Result<(FileLock, Option<FileLock>)> {
+        let queue = self.leaving();
+        // The queue only orders: where it does not move, the lock itself names who is in the way.
+        let place = FileLock::exclusive_within(&queue, PATIENCE / 2, is_stuck(&queue))?;
+        let held = self.hold()?;
+        begin_turn(&queue);
+        Ok((held, place))
+    }
+
+    /// When one of those has last had its turn.
+    pub(crate) fn last_leaving(&self) -> Option<SystemTime> {
+        last_turn(&self.leaving())
+    }
+
+    /// As [`Self::hold`], unless somebody does so now.
     pub(crate) fn hold_if_free(&self) -> Result<Option<FileLock>> {
         let path = self.lock();
         Ok(FileLock::attempt(&path)?.inspect(|_| begin_turn(&path)))
@@ -170,13 +191,7 @@ impl NetPaths {
     fn hold_within(&self, patience: Duration) -> Result<FileLock> {
         let path = self.lock();
         let _waiting = FileLock::shared(&self.waiting())?;
-        let mut known = last_turn(&path);
-        // Many who take turns may need longer together, and none of them has stopped.
-        let is_stuck = || {
-            let last = last_turn(&path);
-            std::mem::replace(&mut known, last) == last
-        };
-        let Some(lock) = FileLock::exclusive_within(&path, patience, is_stuck)? else {
+        let Some(lock) = FileLock::exclusive_within(&path, patience, is_stuck(&path))? else {
             let holder = FileLock::holder(&path);
             let holder = holder.map_or_else(|| "another process".to_owned(), |process| format!("process {process}"));
             return Err(Error::Busy { holder, seconds: patience.as_secs() });
@@ -189,6 +204,16 @@ impl NetPaths {
 /// Tells those who wait that the lock has gone on to the next: that changes the time of its file.
 fn begin_turn(lock: &Path) {
     fs::write(lock, []).ok();
+}
+
+/// Tells whether nobody has had his turn since it was asked last. Many who take turns may need long together, and none of them has
+/// stopped.
+fn is_stuck(lock: &Path) -> impl FnMut() -> bool {
+    let mut known = last_turn(lock);
+    move || {
+        let last = last_turn(lock);
+        std::mem::replace(&mut known, last) == last
+    }
 }
 
 fn last_turn(lock: &Path) -> Option<SystemTime> {
@@ -240,6 +265,7 @@ pub(crate) fn names_in(directory: &Path) -> Result<Vec<String>> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
@@ -275,6 +301,26 @@ mod tests {
             paths.give_way_within(Duration::from_secs(60));
             let _lock = paths.hold().unwrap();
             assert!(had_turn.load(Ordering::SeqCst));
+        });
+    }
+
+    #[test]
+    fn those_who_wait_to_leave_are_in_nobodys_way() {
+        let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+        let paths = NetPaths::new(directory.path(), directory.path());
+        fs::create_dir(directory.path().join("net")).unwrap();
+        let (held, place) = paths.hold_for_leaving().unwrap();
+        let queue = format!(":{} ", fs::metadata(paths.leaving()).unwrap().ino());
+        std::thread::scope(|scope| {
+            let next = scope.spawn(|| drop(paths.hold_for_leaving().unwrap()));
+            let waits = |line: &str| line.contains("->") && line.contains(&queue);
+            while !fs::read_to_string("/proc/locks").unwrap().lines().any(waits) && !next.is_finished() {
+                std::thread::yield_now();
+            }
+            drop(held);
+            let _lock = paths.hold().unwrap();
+            assert!(!next.is_finished());
+            drop(place);
         });
     }
 

@@ -16,6 +16,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use redirects::{forget_left, forget_translated, over_udp};
 pub(crate) use redirects::{forget_overlooked, forget_untranslated};
@@ -293,8 +294,14 @@ impl Net {
         self.at_home(|| self.disconnect_now(id, &record))
     }
 
+    /// When the last container began to leave its networks, as long as this one has not left its own. While that changes, one that
+    /// has ended may only be waiting for its turn.
+    pub fn last_to_leave_before(&self, id: &SandboxId) -> Option<SystemTime> {
+        self.paths.last_leaving().filter(|_| self.paths.sandbox(id).exists())
+    }
+
     fn disconnect_now(&self, id: &SandboxId, record: &Path) -> Result<()> {
-        let _lock = self.paths.hold()?;
+        let _locks = self.paths.hold_for_leaving()?;
         let own = match load::<SandboxRecord>(record)? {
             Some(own) if own.alone => return self.unmake_alone(id),
             Some(own) => Arc::new(own),
