@@ -77,7 +77,7 @@ impl Runtime {
         if let Ok(stream) = self.request(id, &stop) {
             // Should its shim be of no help: tearing down ends what is left.
             stream.set_read_timeout(Some(KILL_PATIENCE)).ok();
-            self.await_end(id, None, stream).ok();
+            self.await_end(id, None, &stream).ok();
         }
         let lock = match self.lock(id) {
             Err(Error::NoSuchContainer(_)) => return Ok(()),

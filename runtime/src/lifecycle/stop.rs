@@ -8,6 +8,7 @@ use std::time::Duration;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use skep_common::signal;
+use skep_net::SandboxId;
 
 use crate::error::{Error, Result};
 use crate::files::{self, Durability};
@@ -96,12 +97,8 @@ impl Runtime {
             Ok(stream) => {
                 let patience = u64::try_from(timeout.unwrap_or(record.resolved.stop_timeout)).ok();
                 let patience = patience.map(|seconds| Duration::from_secs(seconds).saturating_add(KILL_PATIENCE));
-                stream.set_read_timeout(patience).map_err(Error::system("setsockopt (SO_RCVTIMEO)"))?;
-                match self.await_end(&record.id, state.shim, stream) {
-                    Err(Error::Shim { source, .. }) if source.kind() == ErrorKind::WouldBlock => {
-                        self.end_by_force(&record, state.shim)?;
-                    }
-                    ended => drop(ended?),
+                if !self.ends_within(&record.id, state.shim, &stream, patience)? {
+                    self.end_by_force(&record, state.shim)?;
                 }
             }
             // It ended meanwhile.
@@ -109,6 +106,31 @@ impl Runtime {
             Err(error) => return Err(error),
         }
         Ok(Some(record))
+    }
+
+    /// Whether a shim that was told to stop gets it done. Once its program has ended it has more `patience`, for as long as others
+    /// before it leave their networks: that goes one at a time.
+    fn ends_within(
+        &self,
+        id: &str,
+        shim: Option<ProcessId>,
+        stream: &UnixStream,
+        mut patience: Option<Duration>,
+    ) -> Result<bool> {
+        let mut known = None;
+        loop {
+            stream.set_read_timeout(patience).map_err(Error::system("setsockopt (SO_RCVTIMEO)"))?;
+            match self.await_end(id, shim, stream) {
+                Err(Error::Shim { source, .. }) if source.kind() == ErrorKind::WouldBlock => {}
+                ended => return ended.map(|_| true),
+            }
+            let has_ended = self.state(id).is_ok_and(|state| state.is_none_or(|state| !state.status.is_active()));
+            let last = self.net().last_to_leave_before(&SandboxId::new(id)?);
+            if !has_ended || known.replace(last) == Some(last) {
+                return Ok(false);
+            }
+            patience = Some(if last.is_some() { ANSWER_PATIENCE } else { KILL_PATIENCE });
+        }
     }
 
     /// Ends a container by SIGKILL that is removed next.
@@ -254,7 +276,7 @@ impl Runtime {
             return Ok(state.exit_code);
         }
         match self.request(&record.id, &Request::Wait { next: false }) {
-            Ok(stream) => self.await_end(&record.id, state.shim, stream),
+            Ok(stream) => self.await_end(&record.id, state.shim, &stream),
             Err(Error::NotRunning(_)) => self.after_hang_up(&record.id, state.shim),
             Err(error) => Err(error),
         }
@@ -357,7 +379,7 @@ impl Runtime {
     }
 
     /// Waits for a container's end, of which the shim tells, or which healing finds.
-    pub(crate) fn await_end(&self, id: &str, shim: Option<ProcessId>, mut stream: UnixStream) -> Result<i32> {
+    pub(crate) fn await_end(&self, id: &str, shim: Option<ProcessId>, mut stream: &UnixStream) -> Result<i32> {
         let failed = |source| Error::Shim { id: id.to_owned(), source };
         loop {
             match control::read_frame(&mut stream).map_err(failed)? {

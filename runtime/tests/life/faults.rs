@@ -22,6 +22,7 @@ use crate::fixture::{Case, Node, bind, is_there, roots, volume};
 
 pub(crate) const ALL: &[Case] = &[
     ("a_killed_shim_takes_its_container_along", a_killed_shim_takes_its_container_along),
+    ("a_shim_that_waits_to_leave_its_networks_is_not_killed", a_shim_that_waits_to_leave_its_networks_is_not_killed),
     ("a_shim_that_is_held_answers_all_the_same", a_shim_that_is_held_answers_all_the_same),
     ("a_full_disk_keeps_no_container_from_ending", a_full_disk_keeps_no_container_from_ending),
     ("a_killed_shim_is_followed_by_another_where_the_policy_says_so", a_killed_shim_is_followed_by_another),
@@ -85,6 +86,22 @@ fn nothing_keeps_a_container_from_ending(node: &Node) {
     node.runtime.stop(&traced, &now).unwrap();
     assert_eq!((node.state(&traced).status, node.state(&traced).exit_code), (Status::Exited, 137));
     waitpid(minder, None).unwrap();
+}
+
+fn a_shim_that_waits_to_leave_its_networks_is_not_killed(node: &Node) {
+    let id = node.run(&node.config(&["sleep", "1000"]));
+    let shim = node.state(&id).shim.unwrap();
+    let others = fs::File::open(node.runtime.roots().run_root.join("net/.lock")).unwrap();
+    others.lock().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| node.runtime.stop(&id, &StopOptions { signal: None, timeout: Some(0) }).unwrap());
+        // Longer than a program has to end after SIGKILL.
+        std::thread::sleep(std::time::Duration::from_secs(11));
+        let has_lived = shim.is_alive();
+        others.unlock().unwrap();
+        assert!(has_lived);
+    });
+    assert_eq!(node.state(&id).shim, None);
 }
 
 fn a_shim_that_is_held_answers_all_the_same(node: &Node) {
