@@ -321,7 +321,7 @@ impl Controller for TaskController {
 
     async fn remove(&self) -> Result<(), ExecutorError> {
         let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
-        blocking(move || {
+        let remove = move || {
             let mut removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
             *removed = true;
             if let Some(id) = machine.container_of(&task)? {
@@ -329,8 +329,8 @@ impl Controller for TaskController {
             }
             machine.note_container(&task, None);
             Ok(())
-        })
-        .await
+        };
+        self.machine.removals.take(remove).await
     }
 
     async fn open(&self, end: &TunnelEnd) -> Result<Opened, CannotOpen> {

@@ -61,8 +61,8 @@ use turns::Turns;
 /// So many named devices are told of a machine, for every manager keeps them: more than any has.
 const DEVICES_MAX: usize = 1000;
 
-/// So many containers are removed at once when the node leaves.
-const LEAVING: usize = 16;
+/// So many containers are removed at once.
+const REMOVALS: usize = 16;
 
 /// So many containers are made or started at once for each processor: they wait for the disk and the kernel, too.
 const STARTS_EACH: usize = 4;
@@ -95,6 +95,8 @@ struct Machine {
     watcher: watch::Watcher,
     /// For who makes or starts a container.
     starts: Turns,
+    /// For who removes one.
+    removals: Turns,
     /// For who only looks at one.
     looks: Turns,
     /// The images of tasks.
@@ -215,6 +217,7 @@ impl NodeExecutor {
             stirred: Arc::default(),
             watcher,
             starts: Turns::new(STARTS_EACH * processor_count()),
+            removals: Turns::new(REMOVALS),
             looks: Turns::new(LOOKS),
             pulls,
             advertised,
@@ -487,7 +490,7 @@ impl Executor for NodeExecutor {
             // One that cannot be removed keeps neither the others nor the networks.
             let containers = machine.runtime.labelled(TASK_LABEL).map_err(of_runtime)?;
             let mut removed = Vec::with_capacity(containers.len());
-            at_once::each(&containers, LEAVING, |(_, id)| remove(&machine.runtime, id), |one| removed.push(one));
+            at_once::each(&containers, REMOVALS, |(_, id)| remove(&machine.runtime, id), |one| removed.push(one));
             *machine.networks() = Networks::default();
             machine.ports().retain(&[]);
             network::make_own(machine.runtime.net(), &[]);
