@@ -235,7 +235,7 @@ pub(crate) fn read_long<T: serde::de::DeserializeOwned>(stream: &mut UnixStream,
 }
 
 /// Reads one frame, waiting for it; `None` at the end of the connection.
-pub(crate) fn read_frame(stream: &mut UnixStream) -> io::Result<Option<(u8, Vec<u8>)>> {
+pub(crate) fn read_frame(stream: &mut impl Read) -> io::Result<Option<(u8, Vec<u8>)>> {
     let mut header = [0; HEADER];
     let mut filled = 0;
     while filled < HEADER {
