@@ -8,6 +8,7 @@
 //! RUN_ROOT/net/known.json        what one list has read of them, for the next
 //! RUN_ROOT/net/landmarks.json    by what a command tells that nothing is damaged
 //! RUN_ROOT/net/node.json         the node intent applied last; node.amended: the endpoints that have changed since
+//! RUN_ROOT/net/brief.json        the same without endpoints and services, for who needs no more
 //! RUN_ROOT/net/outcomes.json     what has become of each of the swarm's networks, for who waits for one
 //! RUN_ROOT/net/forwarding        there once forwarding was switched on for containers; -ipv6: that of IPv6
 //! RUN_ROOT/net/unguarded         there once the kernel has refused rules for bridges
@@ -102,6 +103,10 @@ impl NetPaths {
         self.run_root.join("net/node.json")
     }
 
+    pub(crate) fn brief(&self) -> PathBuf {
+        self.run_root.join("net/brief.json")
+    }
+
     pub(crate) fn outcomes(&self) -> PathBuf {
         self.run_root.join("net/outcomes.json")
     }
@@ -159,7 +164,7 @@ impl NetPaths {
     pub(crate) fn hold_for_leaving(&self) -> Result<(FileLock, Option<FileLock>)> {
         let queue = self.leaving();
         // The queue only orders: where it does not move, the lock itself names who is in the way.
-        let place = FileLock::exclusive_within(&queue, PATIENCE / 2, is_stuck(&queue))?;
+        let place = FileLock::exclusive_within(&queue, PATIENCE / 2, is_stuck(&queue)).unwrap_or_default();
         let held = self.hold()?;
         begin_turn(&queue);
         Ok((held, place))

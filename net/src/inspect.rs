@@ -182,7 +182,7 @@ impl Net {
     /// # Errors
     /// When the record cannot be read.
     pub fn overlays(&self) -> Result<Vec<OverlayIntent>> {
-        let mut networks = self.node()?.map(|node| node.intent.networks.clone()).unwrap_or_default();
+        let mut networks = self.node_frame()?.map(|node| node.intent.networks.clone()).unwrap_or_default();
         networks.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(networks)
     }

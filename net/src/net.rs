@@ -309,11 +309,15 @@ impl Net {
             None if self.namesake(id)?.is_none() => return self.unmake_alone(id),
             None => return Ok(remove_replaced(record)?),
         };
-        let (bare, mut linux) = (State { node: self.node()?, ..self.state_of(&[])? }, Linux::new(&self.paths));
+        let frame = self.frame_around(&own);
+        let is_brief = frame.is_some();
+        let node = if is_brief { frame } else { self.node()? };
+        let (bare, mut linux) = (State { node, ..self.state_of(&[])? }, Linux::new(&self.paths));
         let names = self.record_names()?;
         let others = names.iter().filter_map(|name| load(&self.paths.sandboxes().join(name)).ok()?);
         let all_others = || -> Result<State> {
-            let mut state = State { node: bare.node.clone(), ..self.state_without_node()? };
+            let node = if is_brief { self.node()? } else { bare.node.clone() };
+            let mut state = State { node, ..self.state_without_node()? };
             state.sandboxes.remove(id);
             Ok(state)
         };

@@ -8,6 +8,7 @@
 //! the kernel; the whole plan compared with the last one, with a look at the namespaces that differ; and a look at everything
 //! but the containers that the [`Vigil`] spares.
 
+mod brief;
 mod connections;
 mod excerpt;
 mod names;
@@ -172,6 +173,7 @@ impl Net {
         let bridges = plan::bridges_in_use(&state);
         let outdated =
             before.as_deref().map(|before| neighbours::outdated(&state, before, &record)).unwrap_or_default();
+        self.leave_brief(&record, &state);
         *self.applied() = Some(Applied { state, record, asked, ..applied });
         drop(lock);
         neighbours::forget(&self.paths, &outdated);
@@ -420,6 +422,7 @@ impl Net {
         apply::down(&mut linux, &ops)?;
         // A record that cannot be read keeps no node from leaving.
         connections::forget_mesh(&State { node: self.node().ok().flatten(), ..state.clone() }, &mut linux);
+        skep_common::files::remove_replaced(&self.paths.brief())?;
         amended::remove(&self.paths.node())?;
         self.note_outcomes(&BTreeMap::new());
         Names::default().write(&self.paths, &state, None)?;

@@ -19,7 +19,7 @@ use crate::ids::{NetworkId, SandboxId};
 use crate::intent::{NodeIntent, OverlayIntent, SandboxIntent, ServiceIntent};
 use crate::linux::{FORWARDING, FORWARDING_IPV6};
 use crate::model::{Family, Place};
-use crate::results::{Backend, Sandbox};
+use crate::results::{Backend, Endpoint, Sandbox};
 use crate::store::NetworkDefinition;
 use crate::{ipv6, names, sysctl};
 
@@ -82,13 +82,23 @@ impl NodeRecord {
 
     /// Whether nothing but who is on its networks tells it from another.
     pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
-        let frame = |of: &Self| Self {
-            intent: of.intent.frame(),
-            marks: Marks::new(),
-            mesh_entries: of.mesh_entries.clone(),
-            ..*of
-        };
-        frame(self) == frame(other)
+        self.frame() == other.frame()
+    }
+
+    /// Without who is on its networks.
+    pub(crate) fn frame(&self) -> Self {
+        Self { intent: self.intent.frame(), marks: Marks::new(), mesh_entries: self.mesh_entries.clone(), ..*self }
+    }
+
+    /// A container's leg on the mesh's network.
+    pub(crate) fn mesh_leg<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
+        let ingress = self.ingress()?;
+        record.sandbox.endpoints.iter().find(|leg| leg.overlay && leg.network == ingress.id)
+    }
+
+    /// Whether new clients are led to a leg on an overlay.
+    pub(crate) fn serves(&self, leg: &Endpoint) -> bool {
+        self.intent.endpoint(&leg.network, leg.address.addr()).is_some_and(|endpoint| endpoint.serving)
     }
 
     pub(crate) fn overlay(&self, id: &NetworkId) -> Option<&OverlayIntent> {

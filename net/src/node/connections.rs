@@ -224,8 +224,7 @@ fn may_have_stale(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEn
 /// another, as whoever comes by way of the balancer does.
 fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], moving: &Moving, linux: &mut Linux) {
     let Some(ingress) = node.ingress().filter(|_| !published.is_empty()) else { return };
-    let serving = |address| node.intent.endpoint(&ingress.id, address).is_some_and(|endpoint| endpoint.serving);
-    let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !serving(leg.address.addr());
+    let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !node.serves(leg);
     let sandboxes = state.records().map(|record| &record.sandbox);
     let passed_over = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_passed_over));
     let doors = passed_over.flat_map(|sandbox| {

@@ -47,7 +47,7 @@ impl Net {
 
     /// Which load balancer this node uses: the one that was chosen, or else IPVS if the kernel has it.
     pub fn load_balancer(&self) -> Backend {
-        let in_use = self.node().ok().flatten().map(|record| record.backend);
+        let in_use = self.node_frame().ok().flatten().map(|record| record.backend);
         self.balancer(in_use)
     }
 

@@ -23,7 +23,7 @@ use crate::model::{Family, Layer, Space, WayBack};
 use crate::nft::ruleset::{self, rule};
 use crate::nft::{Chain, E, Hook, Rule, Ruleset};
 use crate::results::Endpoint;
-use crate::state::{NodeRecord, SandboxRecord, State};
+use crate::state::{SandboxRecord, State};
 
 /// Of a task's namespace (Documentation/networking/ip-sysctl.rst).
 const SETTINGS: [(&str, &str); 4] = [
@@ -38,8 +38,7 @@ const SETTINGS: [(&str, &str); 4] = [
 
 /// The leg by which a sandbox is on the mesh's network.
 pub(super) fn leg<'a>(state: &State, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
-    let ingress = state.node.as_deref().and_then(NodeRecord::ingress)?;
-    record.sandbox.endpoints.iter().find(|leg| leg.overlay && leg.network == ingress.id)
+    state.node.as_ref()?.mesh_leg(record)
 }
 
 /// Ways back over every node's balancer, and what makes answers take them.

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use super::guard;
 use super::sandbox::outside;
-use super::{guard, mesh};
 use crate::diff::Op;
 use crate::model::{Place, Plan};
 use crate::state::{SandboxRecord, State};
@@ -59,8 +59,7 @@ impl Share {
 
 /// Whether the host may lead clients to it by itself.
 fn serves_mesh(state: &State, record: &SandboxRecord) -> bool {
-    let leg = mesh::leg(state, record).zip(state.node.as_ref());
-    leg.and_then(|(leg, node)| node.intent.endpoint(&leg.network, leg.address.addr())).is_some_and(|it| it.serving)
+    state.node.as_ref().is_some_and(|node| node.mesh_leg(record).is_some_and(|leg| node.serves(leg)))
 }
 
 /// Those of the bridges that a container is on.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -288,6 +289,29 @@ fn five_hundred_services_that_are_gone_leave_nothing() {
         let full = told_with(500);
         assert!(before.iter().zip(&full).all(|(before, full)| full.difference(before).count() > 500));
         assert_eq!(told_with(0), before);
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn the_shim_of_a_drained_task_does_not_read_who_else_is_in_the_swarm() {
+    on_a_host(|| {
+        let (_machine, nodes, _tasks) = running();
+        let (node, drained) = (&nodes[0], Task { number: 3, node: 0, app: 6, ingress: 9, serving: false });
+        apply(&nodes, &[TASKS[0], TASKS[1], Task { serving: true, ..drained }]);
+        drop(connect_task(&nodes, drained));
+        apply(&nodes, &[TASKS[0], TASKS[1], drained]);
+        let shim = Net::open(node.net.paths().clone()).unwrap();
+        let record = File::options().write(true).open(node.net.paths().run_root.join("net/node.json")).unwrap();
+        let written = record.metadata().unwrap().modified().unwrap();
+        let begin_with = |byte| record.write_all_at(&[byte], 0).and(record.set_modified(written)).unwrap();
+        begin_with(b'?');
+        node.run(|_| shim.disconnect(&id(drained.number))).unwrap();
+        assert!(node.run(|_| shim.disconnect(&id(TASKS[0].number))).is_err(), "that of one who serves has to");
+        assert_eq!(shim.overlays().unwrap().len(), 2);
+        record.set_modified(written + Duration::from_secs(1)).unwrap();
+        assert!(shim.overlays().is_err(), "the brief of another record counts for nothing");
+        begin_with(b'{');
         leave_quietly(&nodes);
     });
 }
