@@ -178,10 +178,13 @@ async fn turn(
         }
         let quiet_since = clock.instant();
         let timer = wake_at.map(|at| UNIX_EPOCH + Duration::from_nanos(at.max(0).unsigned_abs()));
+        // A clock that is set back meanwhile shows that time much later, and a quiet swarm has no commit that would tell.
+        let wait = wake_at.map(|at| Duration::from_nanos(at.saturating_sub(now_ns).max(0).unsigned_abs()));
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = watch.changed() => if changed.is_err() { return },
             () = clock.sleep_until(timer.unwrap_or(UNIX_EPOCH)), if timer.is_some() => continue,
+            () = clock.sleep(wait.unwrap_or_default()), if wait.is_some() => continue,
         }
         let has_paused = clock.instant().saturating_duration_since(quiet_since) >= pace.pause;
         if !haste.takes(&watch.borrow(), clock.instant(), has_paused) {

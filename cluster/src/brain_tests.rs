@@ -278,6 +278,17 @@ async fn what_no_majority_took_is_proposed_again_after_a_pause_and_not_decided_a
     world.stop().await;
 }
 
+#[tokio::test]
+async fn a_brain_sleeps_no_longer_for_a_clock_that_was_set_back() {
+    let world = ByHand::start().await;
+    world.add_node("a").await;
+    world.pass(50).await;
+    world.clock.set(world.clock.now() - Duration::from_secs(600));
+    world.pass(10_000).await;
+    assert_eq!(world.decisions(), 3);
+    world.stop().await;
+}
+
 /// Counts how often its clock was set.
 struct Sleeper(Arc<AtomicUsize>);
 
