@@ -67,6 +67,8 @@ impl Brain for Orchestrator {
     }
 
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
+        // The clock may have been set back.
+        self.leads_since_ns = self.leads_since_ns.min(now_ns);
         let news = self.reader.read(view, now_ns);
         let crowded = self.over_capacity.follow(view, news.as_ref().map(|news| &news.nodes));
         let changed = news.map(|news| {

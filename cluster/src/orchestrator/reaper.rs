@@ -10,7 +10,7 @@ use super::single::remembered_until_ns;
 use super::slots::{Slot, may_still_run, of_service};
 use crate::api::ObjectKind;
 use crate::brain::{Brain, Decision, IdSource};
-use crate::model::{Cluster, HISTORY_DEFAULT, Service, ServiceId, Task, TaskState};
+use crate::model::{Cluster, HISTORY_DEFAULT, Node, Service, ServiceId, Task, TaskState};
 use crate::store::{NodeGroup, Reader, View, remove, update};
 
 /// After so long without its node, a task is given up.
@@ -54,6 +54,12 @@ impl Brain for Reaper {
                 decision.change(remove(ObjectKind::Node, node.id.as_str()));
             }
         }
+        // Whoever counts from when a node was given up would first wait for the clock that has written it down.
+        for node in view.nodes_in(&NodeGroup::Unavailable).filter(|it| it.is_down() && it.status.since_ns > now_ns) {
+            let mut node = Node::clone(node);
+            node.status.since_ns = now_ns;
+            decision.change(update(node));
+        }
         for network in view.networks().values().filter(|n| n.pending_delete && !is_used(view, &n.id)) {
             decision.change(remove(ObjectKind::Network, network.id.as_str()));
         }
@@ -83,6 +89,9 @@ fn of_one(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
             decision.change(update(changed));
         } else if is_gone && task.desired_state != TaskState::Remove {
             decision.change(super::set_desired(task, TaskState::Remove));
+        } else if let Some(changed) = remembered_until_ns.and_then(|_| task.brought_back_to(now_ns)) {
+            // Its successor counts from then.
+            decision.change(update(changed));
         } else {
             continue;
         }

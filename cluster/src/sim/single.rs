@@ -153,6 +153,28 @@ fn a_clock_that_is_set_forward_gives_nobody_the_place() {
 }
 
 #[test]
+fn a_clock_that_is_set_back_keeps_no_place_empty() {
+    for removes_node in [false, true] {
+        let mut world = World::new(2, 0);
+        world.add_service("s", single(1)).unwrap();
+        world.change_leader(3600 * SECOND);
+        let mut slots = Slots::default();
+        (0..8).for_each(|_| slots.tick(&mut world));
+        let home = world.up("s")[0].node_id.to_string();
+        world.cut(&home);
+        if removes_node {
+            world.commit(vec![remove(ObjectKind::Node, home.as_str())]);
+        }
+        (0..5).for_each(|_| slots.tick(&mut world));
+        world.set_clock_back(3600 * SECOND);
+        (0..20).for_each(|_| slots.tick(&mut world));
+        assert!(world.up("s").is_empty());
+        (0..30).for_each(|_| slots.tick(&mut world));
+        assert_eq!(world.up("s").len(), 1);
+    }
+}
+
+#[test]
 fn who_is_waited_for_is_told_anew_once_a_clock_was_set() {
     let mut world = World::new(4, 0);
     let mut slots = Slots::default();

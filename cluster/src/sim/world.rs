@@ -197,6 +197,7 @@ impl World {
     pub(crate) fn set_clock_back(&mut self, nanoseconds: i64) {
         self.clock.set(self.clock.now() - Duration::from_nanos(nanoseconds.unsigned_abs()));
         self.heard_ns.values_mut().for_each(|heard| *heard -= nanoseconds);
+        self.leads_since_ns = self.leads_since_ns.min(self.now_ns());
     }
 
     /// Some number below `limit`.
