@@ -83,6 +83,9 @@ impl Service {
         let now = self.scaled(replicas);
         let before = self.autoscale.unwrap_or(AutoscaleStatus { replicas: now, ..AutoscaleStatus::default() });
         let mut status = AutoscaleStatus { replicas: now, ..before };
+        // A clock that was ahead may have written them down.
+        status.changed_at_ns = status.changed_at_ns.min(now_ns);
+        status.fewer_since_ns = status.fewer_since_ns.min(now_ns);
         let wanted = match called_for(limits, load, running) {
             // Those that are left have too much to do: none is spare of those that are missing.
             more if more > running => called_for(limits, load, running.min(now)).max(now),
@@ -206,5 +209,16 @@ mod tests {
         let service = Service { autoscale: Some(status), ..service() };
         let status = service.follow(2, Load { cpu_percent: 70, memory_percent: 0 }, 10, SECOND_NS);
         assert_eq!(status.map(|status| status.replicas), Some(10));
+    }
+
+    #[test]
+    fn nobody_waits_for_a_clock_that_was_set_back() {
+        let (mut service, mut clock) = (service(), 10_000 * SECOND_NS);
+        assert_eq!(under(&mut service, &mut clock, 140, 15), 4);
+        clock -= 3600 * SECOND_NS;
+        assert_eq!(under(&mut service, &mut clock, 140, 45), 8);
+        assert_eq!(under(&mut service, &mut clock, 7, 15), 8);
+        clock -= 3600 * SECOND_NS;
+        assert_eq!(under(&mut service, &mut clock, 7, 315), 2);
     }
 }

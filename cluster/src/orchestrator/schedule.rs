@@ -22,8 +22,8 @@ pub(crate) fn start_due(context: &Context<'_>, service: &Service, ids: IdSource<
     let (Some(schedule), Some(status)) = (&service.spec.schedule, service.job_status) else { return false };
     let now_ns = context.now_ns;
     let planned_ns = status.next_execution_ns;
-    // What was planned by a clock that went wrong is wrong, too.
-    let is_wrong = status.last_execution_ns > now_ns + CLOCK_ERROR_MAX_NS;
+    // What was planned by a clock that went wrong is wrong, too, whether or not that has started a run.
+    let is_wrong = status.last_execution_ns.max(service.meta.updated_at_ns) > now_ns + CLOCK_ERROR_MAX_NS;
     if now_ns < planned_ns && !is_wrong {
         decision.wake(planned_ns);
         return false;

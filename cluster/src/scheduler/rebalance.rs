@@ -35,6 +35,10 @@ impl Brain for Rebalancer {
         let mut decision = Decision::default();
         let mut nodes = None;
         for service in view.services_in(&ServiceGroup::Rebalanced).filter(|service| !service.pending_delete) {
+            if let Some(last) = service.rebalance.and_then(|last| brought_back(last, now_ns)) {
+                decision.change(update(Service { rebalance: Some(last), ..Service::clone(service) }));
+                continue;
+            }
             let Some(request) = request(service, now_ns, &mut decision) else { continue };
             match service.phase() {
                 Phase::Idle => {
@@ -43,7 +47,7 @@ impl Brain for Rebalancer {
                 }
                 // Whoever has asked would wait for somebody to decide on the update.
                 Phase::Paused if service.rebalance == Some(request) => {
-                    let over = Rebalance { completed_at_ns: now_ns.max(request.requested_at_ns), ..request };
+                    let over = Rebalance { completed_at_ns: now_ns, ..request };
                     decision.change(update(Service { rebalance: Some(over), ..Service::clone(service) }));
                 }
                 // An update places its tasks anew anyway.
@@ -52,6 +56,14 @@ impl Brain for Rebalancer {
         }
         decision
     }
+}
+
+/// A request with no moment later than `now_ns`; `None` if it has none. Tasks that are moved for one that lies ahead would seem
+/// older than it, and nobody would watch them.
+fn brought_back(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
+    let (requested_at_ns, completed_at_ns) = (last.requested_at_ns.min(now_ns), last.completed_at_ns.min(now_ns));
+    let now = Rebalance { requested_at_ns, completed_at_ns, ..last };
+    (now != last).then_some(now)
 }
 
 /// What is asked of a service now.
@@ -123,8 +135,7 @@ fn step(
     let stayed = if is_over { view.tasks_of_service(&service.id).filter(has_stayed).count() } else { 0 };
     let begun = Rebalance {
         moved: (request.moved + marked.len() as u64).saturating_sub(stayed as u64),
-        // Also where this leader's clock is behind that of the one who was asked.
-        completed_at_ns: if is_over { now_ns.max(request.requested_at_ns) } else { request.completed_at_ns },
+        completed_at_ns: if is_over { now_ns } else { request.completed_at_ns },
         ..request
     };
     if service.rebalance == Some(begun) {

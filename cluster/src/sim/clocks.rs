@@ -80,3 +80,16 @@ fn a_task_whose_predecessor_does_not_stop_waits_for_a_minute() {
     assert_eq!(world.images("s"), BTreeMap::from([("v2".into(), 1)]));
     assert_eq!(world.view.tasks()[&old.id].state(), TaskState::Running, "as far as anybody knows");
 }
+
+#[test]
+fn a_service_is_kept_even_as_often_as_before() {
+    let mut world = World::new(1, 0);
+    world.add_service("s", ServiceSpec { rebalance: true, ..replicated(2, "x") }).unwrap();
+    world.ticks(5);
+    world.pass(BACK);
+    world.ticks(2);
+    world.set_clock_back(BACK);
+    world.add_node("node1");
+    world.ticks(320);
+    assert!(world.up("s").iter().any(|task| task.node_id == "node1"));
+}

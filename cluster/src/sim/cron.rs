@@ -209,3 +209,14 @@ fn runs_that_wait_for_another_service_are_missed_and_do_not_pile_up() {
     let runs = crate::control::runs(&world.view, &world.view.services()["c"]);
     assert!(runs[1].state() == TaskState::Missed && runs[1].err.contains("db"), "{runs:?}");
 }
+
+#[test]
+fn what_a_wrong_clock_has_planned_is_planned_anew_before_the_first_run() {
+    let mut world = World::new(1, 0);
+    world.pass(24 * 60 * MINUTE);
+    until_second(&mut world, 5);
+    world.add_service("c", every_minute("work", Overlap::Allow)).unwrap();
+    world.set_clock_back(24 * 60 * MINUTE);
+    world.ticks(70);
+    assert_eq!((iteration(&world), states(&world)), (Some(0), vec![TaskState::Running]));
+}
