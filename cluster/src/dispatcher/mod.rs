@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use prost::Message;
 use skep_common::duration::nanoseconds;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::Stream;
@@ -34,7 +35,8 @@ use crate::api::{
     TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
 };
 use crate::model::{
-    Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, TaskId, TaskStatus, is_data_path,
+    Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, SPEC_BYTES_MAX, TaskId, TaskStatus,
+    is_data_path,
 };
 use crate::store::Store;
 use crate::streams::Streams;
@@ -289,6 +291,7 @@ impl Shared {
         let view = self.store.view();
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
         let is_doubted = node.status.state != NodeState::Ready;
+        let network_report = network_report.filter(has_room);
         // Before every manager knows such reports, none is stored.
         let news = network_report.filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_reported(report));
         let message = Node::message_of(disk_trouble);
@@ -372,6 +375,20 @@ impl Shared {
     }
 }
 
+/// Whether every manager may be made to keep that for a node, and to write it with each change of its object.
+fn has_room(told: &impl Message) -> bool {
+    told.encoded_len() as u64 <= SPEC_BYTES_MAX
+}
+
+/// Of a report that is too large the state counts all the same: refused, it would come again, and hold up the node's others.
+fn bounded(report: api::TaskStatus) -> TaskStatus {
+    if has_room(&report) {
+        return report.into();
+    }
+    let err = format!("its node has told more than {SPEC_BYTES_MAX} bytes of it");
+    TaskStatus { message: String::new(), err, container: None, port_status: None, ..TaskStatus::from(report) }
+}
+
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))
@@ -395,6 +412,10 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = caller(&request)?;
         let line = own_line(&request, &caller);
         let request = request.into_inner();
+        if !has_room(&request) {
+            let words = format!("a node may tell {SPEC_BYTES_MAX} bytes of itself at most: give it fewer labels");
+            return Err(Status::invalid_argument(words));
+        }
         if !request.data_path_addr.is_empty() && !is_data_path(&request.data_path_addr) {
             let addr = &request.data_path_addr;
             return Err(Status::invalid_argument(format!("data path address {addr:?} is not a node's IPv4 address")));
@@ -500,7 +521,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let request = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &request.session_id)?;
         let updates = request.updates.into_iter().map(|update| {
-            let status = update.status.map(TaskStatus::from);
+            let status = update.status.map(bounded);
             (TaskId::from(update.task_id), status)
         });
         let reports = self.shared.own_reports(&caller.node_id, updates)?;
@@ -581,5 +602,13 @@ mod tests {
         let refused = shared.own_reports(&"n".into(), [("t".into(), None)].into_iter()).unwrap_err();
         assert_eq!(refused.message(), "task t is not assigned to node n");
         assert_eq!(shared.complaints.unsaid(None, "n"), None, "it was told");
+    }
+
+    #[test]
+    fn of_a_report_that_is_too_large_the_state_is_kept() {
+        let failed = |err: String| TaskStatus { state: crate::model::TaskState::Failed, err, ..TaskStatus::default() };
+        assert_eq!(bounded(failed("why".into()).into()), failed("why".into()));
+        let kept = bounded(failed("x".repeat(1 << 20)).into());
+        assert_eq!(kept, failed("its node has told more than 524288 bytes of it".into()));
     }
 }

@@ -702,3 +702,21 @@ async fn a_service_under_load_gets_more_tasks() {
     swarm.until("two share the load", |view| up(view, "s") == 2).await;
     assert!(swarm.store.view().services()["s"].autoscale.unwrap().cpu_percent > 50);
 }
+
+#[tokio::test]
+async fn the_managers_keep_little_of_a_node_that_tells_much() {
+    let swarm = Swarm::new(0).await;
+    swarm.store.propose(vec![create(Node { id: "odd".into(), ..Node::default() })]).await.unwrap();
+    let link = Link { node_id: "odd".into(), addr: swarm.addr.subscribe() };
+    let mut client = DispatcherClient::new(link.channel(Lane::Calls).await.unwrap());
+    let much = "x".repeat(600 << 10);
+    let description = Some(crate::api::NodeDescription { hostname: much.clone(), ..Default::default() });
+    let refused = client.session(SessionRequest { description, ..SessionRequest::default() }).await.unwrap_err();
+    assert!(refused.message().contains("bytes of itself at most"), "{refused}");
+    let mut session = client.session(SessionRequest::default()).await.unwrap().into_inner();
+    let session_id = session.message().await.unwrap().unwrap().session_id;
+    let report = crate::api::NetworkReport { failures: [("n".to_owned(), much)].into(), ..Default::default() };
+    let beat = crate::api::HeartbeatRequest { session_id, network_report: Some(report), ..Default::default() };
+    client.heartbeat(beat).await.unwrap();
+    assert!(swarm.store.view().nodes()["odd"].network_report.is_none());
+}
