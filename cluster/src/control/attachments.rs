@@ -24,6 +24,7 @@ impl ControlService {
     ) -> Result<CreateAttachmentResponse, Error> {
         let caller = request.extensions().get::<Caller>().cloned();
         let mut request = request.into_inner();
+        spec::check_room("a container's names", &request)?;
         request.node_id = own_node(caller.as_ref(), &request.node_id)?;
         let id = self
             .write(|view| {
@@ -69,8 +70,7 @@ impl ControlService {
         spec::check_room("a container's names", &request)?;
         self.write(|view| {
             let mut actions = Vec::new();
-            for stored in of_container(view, &request.container_id, &request.network_id) {
-                own_node(caller.as_ref(), &stored.node_id)?;
+            for stored in of_caller(caller.as_ref(), of_container(view, &request.container_id, &request.network_id))? {
                 let UpdateAttachmentRequest { container_name, aliases, resting, .. } = request.clone();
                 let changed = Attachment { container_name, aliases, resting, ..stored.clone() };
                 actions.extend((changed != *stored).then(|| update(changed)));
@@ -89,8 +89,9 @@ impl ControlService {
         let request = request.into_inner();
         self.write(|view| {
             let mut actions = Vec::new();
-            for attachment in of_container(view, &request.container_id, &request.network_id) {
-                own_node(caller.as_ref(), &attachment.node_id)?;
+            for attachment in
+                of_caller(caller.as_ref(), of_container(view, &request.container_id, &request.network_id))?
+            {
                 actions.push(remove(ObjectKind::Attachment, attachment.id.clone()));
             }
             Ok((actions, ()))
@@ -139,6 +140,15 @@ fn of_container<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a A
     };
     let all = view.attachments().values().map(AsRef::as_ref);
     all.filter(|attachment: &&Attachment| attachment.container_id == container).filter(is_meant).collect()
+}
+
+/// Those that the caller may change. Another node that has asked under the same container's id is not in its way.
+fn of_caller<'a>(caller: Option<&Caller>, all: Vec<&'a Attachment>) -> Result<Vec<&'a Attachment>, Error> {
+    let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| own_node(caller, &it.node_id).is_ok());
+    if let Some(other) = others.first().filter(|_| own.is_empty()) {
+        own_node(caller, &other.node_id)?;
+    }
+    Ok(own)
 }
 
 /// The node that is meant: a worker speaks for itself alone.

@@ -750,3 +750,21 @@ async fn the_version_that_was_in_force_can_be_returned_to() {
         control.roll_back_blob(Request::new(back)).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_worker_gives_back_its_own_address_only_and_asks_with_few_names() {
+    let (control, store) = control().await;
+    for node in ["m1", "w1"] {
+        let lent = Attachment { id: node.into(), node_id: node.into(), container_id: "c".into(), ..Default::default() };
+        store.propose(vec![create(object::Object::Attachment(lent))]).await.unwrap();
+    }
+    for expected in [None, Some(Forbidden)] {
+        let mut request = Request::new(RemoveAttachmentRequest { container_id: "c".into(), ..Default::default() });
+        let (node_id, role) = ("w1".into(), model::NodeRole::Worker);
+        request.extensions_mut().insert(crate::wire::Caller { node_id, role, cluster_id: String::new(), addr: None });
+        assert_eq!(kind(control.remove_attachment(request).await), expected);
+        assert!(store.view().attachments().contains_key("m1"));
+    }
+    let large = CreateAttachmentRequest { aliases: vec!["x".repeat(1 << 20)], ..Default::default() };
+    assert_eq!(kind(control.create_attachment(Request::new(large)).await), Some(BadArgument));
+}
