@@ -33,8 +33,9 @@ use skep_common::ErrorKind;
 
 /// What one call has on its way that nobody has read yet: whoever is slow fills this, and not the connection.
 const CALL_WINDOW: u32 = 256 << 10;
-/// The same of all calls on a connection.
-const CONNECTION_WINDOW: u32 = 8 << 20;
+/// The same of all calls on a connection. One reader of logs leaves a call unread for each task or node, and a manager passes
+/// those of all its nodes on together: once this is full, no call on the connection gets on.
+const CONNECTION_WINDOW: u32 = 1024 * CALL_WINDOW;
 
 /// A failed call in one line: what the peer said, or why it could not be asked.
 pub(crate) fn explain(status: &tonic::Status) -> String {

@@ -376,6 +376,7 @@ fn reason(error: &io::Error) -> String {
 mod tests {
     use std::time::SystemTime;
 
+    use http_body_util::{BodyExt, Full};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tonic::service::Routes;
 
@@ -505,5 +506,38 @@ mod tests {
         let client = credentials(&root, "other", NODE_VALIDITY, now);
         let (said, _) = handshake(server(), async |stream| in_tls(stream, client).await).await;
         assert_eq!(said, Err("the certificate is of another swarm (other)".into()));
+    }
+
+    #[tokio::test]
+    async fn calls_that_nobody_reads_hold_up_no_other() {
+        let now = SystemTime::now();
+        let tls = Arc::new(Tls::new(credentials(&new_root(now).unwrap(), "c", NODE_VALIDITY, now)));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (stop, clock) = (CancellationToken::new(), Surroundings::system().clock);
+        let addr = listener.local_addr().unwrap().to_string();
+        let channel = Peers::new(tls.clone(), timing(), clock.clone()).channel(&addr).unwrap();
+        let (keep, _unread) = mpsc::channel::<Body>(40);
+        let service = tower::service_fn(move |request: Request<Body>| {
+            let (keep, is_read) = (keep.clone(), request.uri().path() == "/read");
+            let body = request.into_body();
+            async move {
+                if is_read {
+                    BodyExt::collect(body).await.unwrap();
+                } else {
+                    keep.try_send(body).unwrap();
+                }
+                Ok::<_, Infallible>(Response::new(Body::empty()))
+            }
+        });
+        let serving = tokio::spawn(serve(listener, tls, timing(), clock.clone(), service, stop.clone()));
+        let mut answers = Vec::new();
+        for path in ["/unread"; 40].into_iter().chain(["/read"]) {
+            let body = Body::new(Full::new(bytes::Bytes::from(vec![0_u8; CALL_WINDOW as usize])));
+            let call = tower::ServiceExt::oneshot(channel.clone(), Request::post(path).body(body).unwrap());
+            answers.push(clock.limit(timing().request(), call).await.unwrap().unwrap());
+        }
+        assert!(answers.iter().all(|answer| answer.status().is_success()));
+        stop.cancel();
+        serving.await.unwrap().unwrap();
     }
 }
