@@ -42,7 +42,8 @@ use crate::model::TunnelEnd;
 use crate::parts::{self, Parted};
 use crate::tunnel::{self, OpenError, Tunnel};
 
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Only tasks come in parts: any other list is one answer, with up to two specifications for each service.
+const MESSAGE_BYTES_MAX: usize = 1 << 30;
 /// The largest request that the managers take.
 pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 20;
 
