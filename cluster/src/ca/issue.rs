@@ -195,4 +195,22 @@ mod tests {
             assert!(sign_node(&root, bad, &node, NODE_VALIDITY, now).is_err());
         }
     }
+
+    #[test]
+    fn a_certificate_that_could_not_be_used_replaces_none() {
+        let clock = Surroundings::system().clock;
+        let now = clock.now();
+        let (root, key) = (new_root(now).unwrap(), NodeKey::generate().unwrap());
+        let own = Caller { node_id: "n1".into(), role: NodeRole::Worker, cluster_id: "c1".into(), addr: None };
+        let check = |signer: &RootKey, node: &Caller, at: SystemTime| {
+            let chain = sign_node(signer, &key.request_pem, node, NODE_VALIDITY, at).unwrap();
+            crate::ca::check_issued(root.cert_pem.as_bytes(), chain.as_bytes(), key.key_pem.as_bytes(), &own, &clock)
+                .err()
+        };
+        assert!(check(&root, &own, now).is_none());
+        assert!(matches!(check(&root, &own, now + NODE_VALIDITY), Some(CaError::Clock { .. })));
+        let other = Caller { node_id: "n2".into(), ..own.clone() };
+        assert!(matches!(check(&root, &other, now), Some(CaError::NotOurs(_))));
+        assert!(matches!(check(&new_root(now).unwrap(), &own, now), Some(CaError::NotOurs(_))));
+    }
 }

@@ -665,6 +665,10 @@ async fn what_was_lent_to_one_node_is_not_lent_to_another() {
 #[tokio::test]
 async fn refusals_about_nodes_and_the_swarm_are_of_the_right_kind() {
     let (control, store) = control().await;
+    // Its `join` was interrupted: m1 is the last manager still.
+    let manager = Some(NodeSpec { desired_role: 1, ..NodeSpec::default() });
+    let unseen = Node { id: "m2".into(), spec: manager, role: 1, ..Node::default() };
+    store.propose(vec![create(object::Object::Node(unseen))]).await.unwrap();
     let now = store.view().nodes()["m1"].meta.version;
     let worker = Some(NodeSpec { desired_role: 0, ..NodeSpec::default() });
     let mut large = annotations("");

@@ -591,3 +591,13 @@ async fn a_copy_does_not_take_the_place_of_a_member_that_runs() {
         member.stop().await;
     }
 }
+
+#[test]
+fn a_log_whose_id_is_gone_gets_no_new_one() {
+    let dir = TempDir::new().unwrap();
+    let id =
+        |has_log| member_id(&SystemFiles::default(), &dir.path().join("id"), has_log, &Surroundings::system()).ok();
+    assert_eq!(id(true), None);
+    let first = id(false).unwrap();
+    assert_eq!(id(true), Some(first));
+}
