@@ -217,3 +217,13 @@ async fn other_nodes_get_what_an_image_consists_of_and_nothing_else() {
     let (waited, ()) = tokio::join!(read(&other, &other), async { drop(pull) });
     assert!(waited.is_err(), "the pull has ended without it");
 }
+
+#[tokio::test]
+async fn no_container_appears_after_its_task_was_removed() {
+    let world = World::new().await;
+    let task: Arc<Task> = Arc::new(world.task(1, "app:1"));
+    let controller = world.executor.controller(&task);
+    controller.remove().await.unwrap();
+    let refused = controller.prepare("").await.unwrap_err();
+    assert!(matches!(&refused, ExecutorError::Temporary(why) if why.contains("no longer wanted")), "{refused}");
+}
