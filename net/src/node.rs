@@ -147,7 +147,7 @@ impl Net {
 
     /// Does so in one turn, with an intent that has no strays.
     fn apply_part(&self, wanted: NodeIntent) -> Result<NodeReport> {
-        if wanted.networks.iter().any(|network| !network.internal) {
+        if wanted.networks.iter().any(|network| network.ingress || !network.internal) {
             let needs_ipv6 = |network: &OverlayIntent| network.ingress && network.ipv6_subnet.is_some();
             self.networks.gateway_bridge(sysctl::has_ipv6() && wanted.networks.iter().any(needs_ipv6))?;
         }

@@ -182,3 +182,14 @@ fn deleted_namespaces_of_overlays_and_balancers_are_made_again() {
         leave_quietly(&nodes);
     });
 }
+
+#[test]
+fn an_internal_network_of_the_mesh_has_its_gateway_bridge() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        let mut wanted = intent(&nodes, &nodes[0], &[]);
+        wanted.networks.iter_mut().for_each(|network| network.internal = true);
+        assert!(nodes[0].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        nodes[0].run(skep_net::Net::teardown_node).unwrap();
+    });
+}
