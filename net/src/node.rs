@@ -166,7 +166,8 @@ impl Net {
                 if let Err(failure) = outcome {
                     tracing::debug!(%failure, "something is not as it was known to be: looking at everything");
                 }
-                self.begin_anew(is_first, &mut turn)?
+                let is_unknown = is_first || before.as_ref() != Some(&turn.record);
+                self.begin_anew(is_unknown, &mut turn)?
             }
         };
         let Turn { state, record, mut linux, report, stale } = turn;
@@ -250,9 +251,9 @@ impl Net {
     }
 
     /// Goes by nothing that is known.
-    fn begin_anew(&self, is_first: bool, turn: &mut Turn) -> Result<Applied> {
+    fn begin_anew(&self, is_unknown: bool, turn: &mut Turn) -> Result<Applied> {
         let file = RecordFile::store(&self.paths.node(), &turn.record)?;
-        let known = self.repair(&turn.state, is_first, self.vigil().listen(), &mut turn.linux, &mut turn.report)?;
+        let known = self.repair(&turn.state, is_unknown, self.vigil().listen(), &mut turn.linux, &mut turn.report)?;
         let mut names = Names::default();
         names.write(&self.paths, &turn.state, None)?;
         let (state, record) = (turn.state.clone(), Arc::clone(&turn.record));
@@ -290,12 +291,12 @@ impl Net {
         Ok((desired, ops))
     }
 
-    /// Looks at everything, and makes what is missing. After a start it is not known for which changes connections were
-    /// forgotten.
+    /// Looks at everything, and makes what is missing. After a start, and with another intent, it `is_unknown` for which changes
+    /// connections were forgotten.
     pub(crate) fn repair(
         &self,
         state: &State,
-        is_first: bool,
+        is_unknown: bool,
         vigil: &mut Vigil,
         linux: &mut Linux,
         report: &mut NodeReport,
@@ -309,7 +310,7 @@ impl Net {
         report.failures.extend(failed.into_iter().map(|(part, error)| failure(part, error)));
         report.operations = ops.len();
         // At once: others than the agent repair, too, and would cut connections to backends that it has added meanwhile.
-        Stale::new(state, None, |place| is_first || has_new_rules(&ops, place)).with_all_senders().forget(linux);
+        Stale::new(state, None, |place| is_unknown || has_new_rules(&ops, place)).with_all_senders().forget(linux);
         if has_new_rules(&ops, &Place::Host) {
             forget_overlooked(state, linux);
         }
@@ -323,7 +324,9 @@ impl Net {
         let Turn { state, record, linux, report, stale } = turn;
         let Known { plan, unsettled, .. } = std::mem::take(&mut applied.known);
         let plan = plan.map_or_else(|| self.desired(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
-        let loses = applied.record.intent.lost_endpoints(&record.intent).next().is_some();
+        let lost = applied.record.intent.lost_endpoints(&record.intent).filter(|lost| lost.service.is_some());
+        let losing: BTreeSet<Place> =
+            lost.filter_map(|lost| record.overlay(&lost.network)).map(plan::balancer_place).collect();
         let is_unsettled = |(place, _): &(Place, Space)| unsettled.contains(place);
         let (planned, known): (BTreeMap<_, _>, BTreeMap<_, _>) = plan.places.into_iter().partition(is_unsettled);
         let known = Plan { places: known };
@@ -338,12 +341,13 @@ impl Net {
         let ops = diff::diff(&observed, &touched);
         let parts = Parts::new(state.node.as_ref().map(|node| &node.intent), &touched);
         let mut failed = apply::up_in_parts(linux, &ops, |op| parts.of(op));
-        // Where rules come late, what was lost is not known any more.
-        let loses = |place: &Place| loses || *place == Place::Host || unsettled.contains(place);
+        // A backend that has drained goes without a change of rules. Where those come late, what was lost is not known any more.
+        let loses = |place: &Place| {
+            losing.contains(place) || has_new_rules(&ops, place) && (*place == Place::Host || unsettled.contains(place))
+        };
         let mut misleading = senders::misleading(&applied.record.intent, &record.intent);
         misleading.extend(unsettled.iter().filter(|place| has_new_rules(&ops, place)).cloned());
-        *stale =
-            Some(Stale::new(state, None, |place| has_new_rules(&ops, place) && loses(place)).with_senders(misleading));
+        *stale = Some(Stale::new(state, None, loses).with_senders(misleading));
         let failing: Vec<BTreeSet<Place>> = failed.keys().map(|part| parts.places(part, &ops)).collect();
         if failing.iter().any(|places| places.is_disjoint(&unsettled))
             && let Some((_, error)) = failed.pop_first()

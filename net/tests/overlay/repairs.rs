@@ -1,12 +1,17 @@
 //! What others change in the kernel is put right when the same is applied again.
 
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
+use skep_net::{NodeIntent, in_namespace};
 
 use super::common::{ask, ask_patiently, inside, on_a_host};
-use super::{TASKS, app, apply, connect_task, half_each, intent, leave_quietly, running, serve, spread, wire};
+use super::{
+    APP, TASKS, Task, app, apply, connect, connect_task, half_each, intent, leave_quietly, running, serve, spread, wire,
+};
 
 #[test]
 fn applying_again_does_nothing_and_damage_is_repaired() {
@@ -191,5 +196,32 @@ fn an_internal_network_of_the_mesh_has_its_gateway_bridge() {
         wanted.networks.iter_mut().for_each(|network| network.internal = true);
         assert!(nodes[0].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         nodes[0].run(skep_net::Net::teardown_node).unwrap();
+    });
+}
+
+#[test]
+fn connections_go_with_a_backend_that_has_drained_whatever_else_happens() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let (node, client) = (&nodes[1], connect(&nodes[1], 3, &[(APP, app(10))]));
+        let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap();
+        let _listener = in_namespace(&tasks[1].namespace, listen).unwrap();
+        let draining = TASKS.map(|task| Task { serving: false, ..task });
+        for fails_at_first in [true, false] {
+            apply(&nodes, &TASKS[1..]);
+            let mut stream = in_namespace(&client.namespace, || TcpStream::connect((app(2), 80)).unwrap()).unwrap();
+            apply(&nodes, &draining[1..]);
+            if fails_at_first {
+                inside(&node.net.paths().namespace("1-app0000000"), "ip", &["link", "del", "vxlan0"]);
+            }
+            // Or else more changes than backends.
+            let wanted = NodeIntent { untranslated: fails_at_first, ..intent(&nodes, node, &draining[..1]) };
+            assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+            stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+            let mut send = || stream.write_all(b"?").and_then(|()| stream.read(&mut [0])).map_err(|it| it.kind());
+            let ended = (0..100).map(|_| send()).find(|answer| *answer != Err(ErrorKind::WouldBlock));
+            assert_eq!(ended, Some(Err(ErrorKind::ConnectionReset)), "{fails_at_first}");
+        }
+        leave_quietly(&nodes);
     });
 }
