@@ -71,13 +71,16 @@ impl Net {
         if let Some(known) = before.filter(|known| !is_local && known.tunnel_address == intent.data_path_address) {
             (tunnel_address, underlay_mtu) = (known.tunnel_address, known.underlay_mtu);
         }
+        // Nor is a route that is gone a reason to seal by another address.
+        let inner = || inner_address(&intent).or_else(|| before?.inner_address);
+        let inner_address = if tunnel_address.is_unspecified() { inner() } else { None };
         let ingress = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
         let held = before.and_then(|record| record.ingress_gateway_address);
         Ok(NodeRecord {
             version: state::VERSION,
             marks: state::assign_marks(before, &intent.services),
             tunnel_address,
-            inner_address: if tunnel_address.is_unspecified() { inner_address(&intent) } else { None },
+            inner_address,
             underlay_mtu,
             ingress_gateway_address: match ingress {
                 Some(_) => Some(held.map_or_else(|| mesh_address(state), Ok)?),
@@ -154,3 +157,24 @@ pub(crate) fn underlay(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, boo
 
 /// The largest MTU an Ethernet link can have; the loopback's is larger, in octets.
 const MTU_MAX: u32 = 65_535;
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::files::NetPaths;
+
+    #[test]
+    fn what_was_chosen_stays_whatever_the_kernel_says_now() {
+        let directory = tempfile::tempdir().unwrap();
+        let net = Net::open(NetPaths::new(directory.path().join("root"), directory.path().join("run"))).unwrap();
+        let after = |before: Option<&NodeRecord>| {
+            let intent = NodeIntent::new("node", Ipv4Addr::new(203, 0, 113, 77));
+            net.node_record(&State::default(), before, intent, &mut Linux::new(net.paths())).unwrap()
+        };
+        for backend in [Backend::Ipvs, Backend::Nftables] {
+            let before = NodeRecord { backend, inner_address: Some(Ipv4Addr::new(10, 0, 0, 1)), ..after(None) };
+            assert_eq!(after(Some(&before)), before);
+        }
+    }
+}
