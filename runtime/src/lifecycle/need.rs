@@ -36,8 +36,8 @@ fn visit(index: usize, records: &[ContainerRecord], seen: &mut BTreeSet<usize>, 
         return;
     }
     for needed in needs(&records[index]) {
-        let is_meant = |other: &ContainerRecord| other.name == needed || other.id.starts_with(needed);
-        if let Some(other) = records.iter().position(is_meant) {
+        let named = records.iter().position(|other| other.name == needed);
+        if let Some(other) = named.or_else(|| records.iter().position(|other| other.id.starts_with(needed))) {
             visit(other, records, seen, order);
         }
     }
@@ -94,5 +94,8 @@ mod tests {
         assert_eq!(order(records), ["c", "b", "a", "d"]);
         let circle = vec![record("a", Some("b"), ""), record("b", Some("a"), "")];
         assert_eq!(order(circle), ["b", "a"]);
+        let alike = ContainerRecord { id: "db01".to_owned(), ..record("other", None, "") };
+        let ordered = in_order(vec![alike, record("web", Some("db"), ""), record("db", None, "")]);
+        assert_eq!(ordered[1].name, "db", "a name comes before the beginning of an id");
     }
 }
