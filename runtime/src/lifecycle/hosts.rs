@@ -116,8 +116,10 @@ pub(crate) fn resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) -> Stri
     };
     if resolver == Resolver::Filtered && dns.servers.is_empty() {
         servers.retain(|server| server.parse::<IpAddr>().is_ok_and(|address| !address.is_loopback()));
-        if servers.is_empty() {
-            servers = vec!["8.8.8.8".to_owned(), "8.8.4.4".to_owned()];
+        // Most containers reach none over IPv6, and their C libraries ask the first three only.
+        if servers.iter().all(|server| server.contains(':')) {
+            servers.truncate(2);
+            servers.extend(["8.8.8.8", "8.8.4.4"].map(str::to_owned));
         }
     }
     let search = match dns.search {
@@ -187,6 +189,8 @@ mod tests {
             "nameserver 8.8.8.8\nnameserver 8.8.4.4\n"
         );
         assert!(resolv_conf(host, &dns, Resolver::Host).contains("127.0.0.53"));
+        let over_ipv6 = resolv_conf("nameserver fd00::1\n", &dns, Resolver::Filtered);
+        assert!(over_ipv6.starts_with("nameserver fd00::1\nnameserver 8.8.8.8\n"), "{over_ipv6}");
         let embedded = resolv_conf(host, &dns, Resolver::Embedded);
         assert_eq!(embedded, "nameserver 127.0.0.11\nsearch a b\noptions edns0 trust-ad ndots:0\n");
     }
