@@ -201,3 +201,30 @@ fn a_kernel_without_rules_for_bridges_is_told_of() {
         assert_eq!(listener.hear(), "own");
     });
 }
+
+#[test]
+fn who_is_kept_apart_is_so_over_ipv6_and_behind_a_tag() {
+    for (filters, icc) in [("0", false), ("1", false), ("1", true)] {
+        on_a_host(move || {
+            common::filter_bridged(filters);
+            let machine = Machine::new();
+            let mut spec = NetworkSpec { name: "app".to_owned(), ..NetworkSpec::default() };
+            spec.options.insert("com.docker.network.bridge.enable_icc".to_owned(), icc.to_string());
+            machine.net.networks().create(&spec).unwrap();
+            let [victim, thief] = [1, 2].map(|number| connect(&machine, number, &["app"]));
+            let (to, own) = (&victim.endpoints[0], &thief.endpoints[0]);
+            let _server = Server::start_here(Ipv4Addr::UNSPECIFIED, 80, "host");
+            for sandbox in [&victim, &thief] {
+                ask_patiently(Some(&sandbox.namespace), own.gateway.unwrap(), 80);
+            }
+            let count = format!("ether saddr {} ether daddr {} counter", own.mac, to.mac);
+            let chain = format!("chain in {{ type filter hook postrouting priority 0; {count}; }}");
+            common::run("nft", &[&format!("table bridge probe {{ {chain}; }}")]);
+            for head in [&[0x86_u8, 0xdd, 0x60, 0, 0, 0, 0, 0, 59, 1][..], &[0x81, 0, 0, 0, 8, 0, 0x45]] {
+                send_frame(&thief, &[&to.mac.0[..], &own.mac.0, head, &[2; 32]].concat());
+            }
+            let passed = common::run("nft", &["list table bridge probe"]);
+            assert!(passed.contains(if icc { "packets 2 " } else { "packets 0 " }), "{filters}: {passed}");
+        });
+    }
+}

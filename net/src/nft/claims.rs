@@ -77,6 +77,13 @@ pub(crate) fn plain_ipv4() -> Rule {
     has_type(ETHERTYPE_IPV4, 0)
 }
 
+/// Matches frames with a tag, and all others but those of IPv4, of ARP, and of IPv6 where that counts.
+pub(crate) fn unusual(with_ipv6: bool) -> Rule {
+    let usual = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
+    let differs = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
+    usual.flat_map(|kind| [payload(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
+}
+
 /// What the frame's own header says behind so many tags. The protocol that the kernel tells is that behind one of them, or two.
 fn has_type(kind: u16, tags: u32) -> Rule {
     vec![payload(LINK_HEADER, 12 + 4 * tags, 2, 0), equals(&kind.to_be_bytes())]

@@ -103,7 +103,8 @@ fn on_host(state: &State) -> Option<Firewall> {
             networks.elements.extend(resident.port.as_deref().map(lead));
             residents.push(resident);
         }
-        chains.push(Chain::plain(chain, others_on_bridge(network)));
+        let rules = past_the_rules(state, network).into_iter().chain(others_on_bridge(network));
+        chains.push(Chain::plain(chain, rules.collect()));
     }
     if residents.is_empty() {
         return None;
@@ -135,6 +136,13 @@ fn mesh_entry(state: &State, network: &NetworkDefinition) -> Option<Resident> {
     let address = state.node.as_ref()?.ingress_gateway_address.filter(|_| network.name == names::GATEWAY_BRIDGE)?;
     let addresses = std::iter::once(address.into()).chain(state.mesh_ipv6_address().map(IpAddr::from));
     Some(Resident::new(Some(names::veth("ingress", network.id.as_str())), names::mac_of(address), addresses))
+}
+
+/// Where the rules for routed packets keep containers apart, and not the bridge, this drops what those would not see. A bridge on
+/// which the host has no address may lead to its owner's network.
+fn past_the_rules(state: &State, network: &NetworkDefinition) -> Option<Rule> {
+    let is_needed = !network.icc && state.kernel.ipv4.filters_bridged && network.is_hosts_gateway(Family::Ipv4);
+    is_needed.then(|| rule([claims::unusual(network.ipv6.is_some()), ruleset::discard()]))
 }
 
 /// Drops what is from an address of the network that another has. Those of other networks may be routed.
