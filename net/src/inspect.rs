@@ -111,10 +111,13 @@ impl Net {
             findings.push(Finding::new(legacy::PROBLEM, legacy::REMEDY));
         }
         if sysctl::read("net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0") {
-            findings.push(Finding::new(
-                "net.ipv4.ip_forward is 0: containers reach nothing but each other",
-                "nothing before the first container; after that, sysctl -w net.ipv4.ip_forward=1",
-            ));
+            // It comes with the first container, and goes with the last.
+            if self.state()?.bridged().any(|network| network.subnet.is_some()) {
+                findings.push(Finding::new(
+                    "net.ipv4.ip_forward is 0: containers reach nothing but each other",
+                    "sysctl -w net.ipv4.ip_forward=1",
+                ));
+            }
         } else if let Some(link) = observe::way_out_link()
             && sysctl::read(&format!("net/ipv4/conf/{link}/forwarding")).is_ok_and(|value| value.trim() == "0")
         {

@@ -25,7 +25,7 @@ use crate::netlink::ways_back;
 use crate::netlink::{NetlinkSocket, Protocol};
 use crate::netns;
 use crate::nft::conntrack::{self, Connection};
-use crate::nft::{Ruleset, change, table};
+use crate::nft::{Hook, Ruleset, change, table};
 use crate::sysctl::{self, Settings};
 use crate::{names, sys, xfrm};
 
@@ -370,6 +370,17 @@ impl Linux {
         })?
     }
 
+    /// A machine that forwards because of us does so no longer than our rules say for whom.
+    fn end_forwarding(&self, place: &Place, layer: Layer) {
+        let (Place::Host, Layer::Packets(family)) = (place, layer) else { return };
+        let marker = self.paths.forwarding(family);
+        if marker.exists()
+            && let Err(failure) = switch_forwarding_off(family).and_then(|()| std::fs::remove_file(&marker))
+        {
+            tracing::warn!(%failure, "this machine may go on to forward");
+        }
+    }
+
     fn ipvs(
         &mut self,
         place: &Place,
@@ -388,6 +399,17 @@ impl Linux {
 pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
 /// The same for IPv6.
 pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
+
+/// With that of IPv4 the kernel would begin to follow redirects, whatever the machine's owner had set.
+fn switch_forwarding_off(family: Family) -> io::Result<()> {
+    const REDIRECTS: &str = "net/ipv4/conf/all/accept_redirects";
+    if family == Family::Ipv6 {
+        return sysctl::write(FORWARDING_IPV6, "0");
+    }
+    let follows = sysctl::read(REDIRECTS)?;
+    sysctl::write(FORWARDING, "0")?;
+    sysctl::write(REDIRECTS, follows.trim())
+}
 
 /// A machine that becomes a router listens to others no more, and would lose the default route that it has from one, unless
 /// its links are told to go on (`accept_ra`, see the kernel's ip-sysctl).
@@ -513,6 +535,7 @@ impl Linux {
                 self.amend_firewall(place, before, ruleset, *digest)
             }
             Op::RemoveFirewall { place, layer } => {
+                self.end_forwarding(place, *layer);
                 let socket = self.socket(place, Protocol::Netfilter)?;
                 table::remove(socket, *layer).map_err(|failure| table_error(place, failure))
             }
@@ -532,6 +555,9 @@ impl Linux {
     }
 
     fn set_firewall(&mut self, place: &Place, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
+        if !ruleset.chains.iter().filter_map(|chain| chain.base).any(|base| base.hook == Hook::Forward) {
+            self.end_forwarding(place, ruleset.layer);
+        }
         let socket = self.socket(place, Protocol::Netfilter)?;
         if before.is_some_and(|before| change::change(socket, before.digest(), before, ruleset)) {
             return Ok(());

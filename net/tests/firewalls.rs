@@ -173,3 +173,19 @@ fn what_a_container_does_to_its_own_link_is_no_damage() {
         }
     });
 }
+
+#[test]
+fn after_its_last_container_a_machine_forwards_as_it_did_before() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let read = |name: &str| std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap();
+        for (number, before) in [(1, "0\n"), (2, "1\n")] {
+            std::fs::write("/proc/sys/net/ipv4/ip_forward", before).unwrap();
+            machine.net.connect(&container(&machine, number, "bridge")).unwrap();
+            assert_eq!(read("ip_forward"), "1\n");
+            machine.net.disconnect(&common::id(number)).unwrap();
+            assert_eq!(["ip_forward", "conf/all/accept_redirects"].map(read), [before, "0\n"]);
+            assert!(machine.net.diagnose().unwrap().iter().all(|finding| !finding.problem.contains("ip_forward")));
+        }
+    });
+}
