@@ -192,6 +192,7 @@ const SOURCE_OFFSET: u32 = 12;
 const DESTINATION_OFFSET: u32 = 16;
 const IPV6_SOURCE_OFFSET: u32 = 8;
 const IPV6_DESTINATION_OFFSET: u32 = 24;
+const STATE_INVALID: u32 = 1;
 const STATE_ESTABLISHED: u32 = 2;
 const STATE_RELATED: u32 = 4;
 const STATUS_DNAT: u32 = 0x20;
@@ -584,6 +585,14 @@ fn conntrack_has(key: u32, bits: u32) -> Rule {
 /// `ct state established,related`.
 pub(crate) fn established() -> Rule {
     conntrack_has(CT_STATE, STATE_ESTABLISHED | STATE_RELATED)
+}
+
+/// `ct state invalid tcp flags & (fin | syn | rst) == 0`: a segment from the middle of a connection that fits into no window.
+pub(crate) fn stray_segment() -> Rule {
+    let flags = Expression::Payload { base: TRANSPORT_HEADER, offset: 13, length: 1, word: 0 };
+    let has_none =
+        vec![flags, Expression::Mask { mask: vec![0b111] }, Expression::Compare { equal: true, value: vec![0] }];
+    rule([conntrack_has(CT_STATE, STATE_INVALID), protocol(PortProtocol::Tcp), has_none])
 }
 
 /// `ct status dnat`.

@@ -26,6 +26,9 @@ pub(crate) const GUARD: &str = "guard";
 const PORTS: &str = "ports";
 /// Published on one address.
 const ADDRESS_PORTS: &str = "address-ports";
+/// The keys of these two: older kernels take no map for a set.
+const PUBLISHED: &str = "published";
+const ADDRESS_PUBLISHED: &str = "address-published";
 /// Published, and reached at the containers' own addresses.
 const OPEN: &str = "open";
 /// Where a machine with systemd-resolved asks for names (systemd-resolved.service(8)).
@@ -92,6 +95,7 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
         chains = choosing;
         add_mesh_ports(state, mesh, &mut any, &mut one);
     }
+    maps.extend([keys(&any, PUBLISHED), keys(&one, ADDRESS_PUBLISHED)]);
     maps.extend([any, one].into_iter().chain(open_ports(state, networks, family)));
     let publish = translate(family, mesh.is_some(), None);
     // A service has its port before it has a task, and the node has to find the registry for that one's image.
@@ -111,11 +115,29 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
         Chain::base("publish-local", "nat", Hook::Output, -100, publish_local),
         Chain::base("masquerade", "nat", Hook::Postrouting, 100, leaving),
         Chain::base("forward", "filter", Hook::Forward, 0, forward(networks, family, treatment.forwards_for_us)),
+        Chain::base("strays", "filter", Hook::Input, 0, strays(family)),
     ]);
     if family == Family::Ipv4 {
         chains.insert(0, Chain::base(GUARD, "filter", Hook::Prerouting, -300, guard_host(networks)));
     }
     Ruleset { layer: family.into(), maps, chains }
+}
+
+fn keys(map: &Map, name: &str) -> Map {
+    guard::set(name, &map.key, map.elements.iter().map(|(key, _)| key.clone()))
+}
+
+/// A segment outside of its window is not translated, and this machine would end its connection with a reset: a client's at the
+/// published port, and a container's to a client who appears as the gateway. Nothing that is forwarded is dropped for this, as its
+/// answers may take another way.
+fn strays(family: Family) -> Vec<Rule> {
+    let among = |set: &str| vec![E::InSet { set: set.to_owned() }];
+    let ours = [
+        rule([port(0), among(PUBLISHED)]),
+        rule([vec![ruleset::load_destination(family)], port(ruleset::words(family)), among(ADDRESS_PUBLISHED)]),
+        ruleset::incoming_link_in(BRIDGES),
+    ];
+    ours.into_iter().map(|is_ours| rule([ruleset::stray_segment(), is_ours, ruleset::discard()])).collect()
 }
 
 /// Loads the key `protocol . port`.

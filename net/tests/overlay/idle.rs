@@ -106,14 +106,19 @@ fn a_connection_outlasts_a_segment_outside_of_its_window() {
         let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap();
         let listener = in_namespace(&tasks[0].namespace, listen).unwrap();
         let raw = || UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)).unwrap());
-        let raw = in_namespace(&client.namespace, raw).unwrap();
-        let stream = in_namespace(&client.namespace, || TcpStream::connect((app(2), 80)).unwrap()).unwrap();
-        let (server, mut accepted) = (listener.accept().unwrap().0, [0_u8; 128]);
-        let length = raw.recv(&mut accepted).unwrap();
-        raw.send_to(&stray_segment(&accepted[..length]), (app(2), 0)).unwrap();
-        for (mut from, mut to) in [(&stream, &server), (&server, &stream)] {
-            to.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-            from.write_all(b"?").and_then(|()| to.read_exact(&mut [0])).unwrap();
+        let outside = std::path::Path::new("/proc/thread-self/ns/net");
+        let published = nodes.each_ref().map(|node| (outside, node.address, 8080));
+        for (place, address, port) in [(client.namespace.as_path(), app(2), 80_u16), published[0], published[1]] {
+            let raw = in_namespace(place, raw).unwrap();
+            raw.connect((address, 0)).unwrap();
+            let stream = in_namespace(place, || TcpStream::connect((address, port)).unwrap()).unwrap();
+            let (server, mut accepted) = (listener.accept().unwrap().0, [0_u8; 128]);
+            let length = raw.recv(&mut accepted).unwrap();
+            raw.send_to(&stray_segment(&accepted[..length]), (address, 0)).unwrap();
+            for (mut from, mut to) in [(&stream, &server), (&server, &stream)] {
+                to.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+                from.write_all(b"?").and_then(|()| to.read_exact(&mut [0])).unwrap();
+            }
         }
         leave_quietly(&nodes);
     });
