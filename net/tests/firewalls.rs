@@ -189,3 +189,25 @@ fn after_its_last_container_a_machine_forwards_as_it_did_before() {
         }
     });
 }
+
+#[test]
+fn a_port_that_is_published_takes_no_answer_from_who_has_asked_there_elsewhere() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
+        let own = machine.net.connect(&container(&machine, 1, "bridge")).unwrap().namespace;
+        let asker = in_namespace(&own, || sender([192_u8, 0, 2, 9], 53)).unwrap();
+        let server = socket_in(&outside.path, 53);
+        assert!(soon_echoes(&asker, &server));
+        for socket in [&asker, &server] {
+            socket.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+        }
+        asker.send(b"?").unwrap();
+        let (_, from) = server.recv_from(&mut [0]).unwrap();
+        let mut intent = container(&machine, 2, "bridge");
+        intent.ports.push(PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(53), 53) });
+        machine.net.connect(&intent).unwrap();
+        server.send_to(b"!", from).unwrap();
+        assert_eq!(asker.recv(&mut [0]).unwrap(), 1);
+    });
+}

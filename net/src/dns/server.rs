@@ -785,6 +785,8 @@ mod tests {
 
     #[test]
     fn servers_that_are_down_lead_to_servfail() {
+        let without = start(Upstream::ResolvConf("/dev/null".into()));
+        assert_eq!(ask_udp(without.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
         let server = start(Upstream::Servers(vec!["127.0.0.1:1".parse().unwrap()]));
         assert_eq!(ask_udp(server.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
         assert_eq!(ask_tcp(server.address, "example.org.").metadata.response_code, ResponseCode::ServFail);

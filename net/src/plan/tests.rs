@@ -420,6 +420,15 @@ fn the_gateway_is_the_leg_of_highest_priority() {
 }
 
 #[test]
+fn a_mac_address_that_other_nodes_would_not_know_is_refused() {
+    let (state, paths) = (state_with(Backend::Nftables), NetPaths::new("/nowhere", "/nowhere"));
+    let mut intent = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
+    intent.endpoints[0].mac = Some(names::mac_of(THERE));
+    let refused = resolve::resolve(&state, &paths, &intent, None).unwrap_err();
+    assert!(refused.to_string().contains("leave out --mac-address"), "{refused}");
+}
+
+#[test]
 fn an_address_is_given_once() {
     let mut state = state_with(Backend::Nftables);
     let mut intent = sandbox_on(&[NetworkRef::Local(network_id("one"))]);

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::common::{Listener, ask_patiently, inside, on_a_host, run, send};
-use super::{APP, app, app_ipv6, connect, leave_quietly, running, serve};
+use super::{APP, app, app_ipv6, connect, ingress, leave_quietly, running, serve};
 
 #[test]
 fn nobody_takes_an_address_on_an_overlay() {
@@ -80,6 +80,24 @@ fn a_container_makes_no_frames_of_overlays() {
         send(&forger.namespace, app(77), app(4), "forged");
         assert_eq!(listener.hear(), "forged", "which is why there is a rule");
         ip("link del forged");
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn the_meshs_network_leads_to_no_other_address_of_a_task() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let mesh = nodes[0].net.paths().namespace("ingress_sbox");
+        inside(&mesh, "ip", &["route", "add", "10.10.0.4", "via", "10.0.0.7"]);
+        inside(&mesh, "busybox", &["ping", "-c", "1", "-W", "20", "10.0.0.7"]);
+        let listener = Listener::start(&tasks[0].namespace);
+        send(&mesh, ingress(2), app(4), "around");
+        send(&tasks[1].namespace, app(5), app(4), "known");
+        assert_eq!(listener.hear(), "known");
+        inside(&tasks[0].namespace, "nft", &["flush", "chain", "ip", "skep", "mesh-in"]);
+        send(&mesh, ingress(2), app(4), "around");
+        assert_eq!(listener.hear(), "around", "which is why there is a rule");
         leave_quietly(&nodes);
     });
 }
