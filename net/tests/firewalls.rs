@@ -72,6 +72,32 @@ fn firewalld_is_asked_to_let_containers_through() {
 }
 
 #[test]
+fn ufw_closes_the_machine_and_lets_containers_through() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let program = std::env::current_exe().unwrap();
+        let unpacked = program.ancestors().map(|target| target.join("clients/ufw")).find(|path| path.is_dir());
+        // It notes in its files that it is enabled.
+        let own = machine.directory.path().join("ufw").display().to_string();
+        run("cp", &["-a", unpacked.expect("`make deps` unpacks Debian's ufw").to_str().unwrap(), &own]);
+        let ufw = r#"PYTHONPATH="$0/usr/lib/python3/dist-packages" "$0/usr/sbin/ufw" --rootdir="$0" --datadir="$0" $1"#;
+        mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+        let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
+        let web = common::connect_web(&machine, "bridge", None).namespace;
+        let _servers = [common::Server::start(&web, 80, "web"), common::Server::start(&outside.path, 80, "far")];
+        let asker = in_namespace(&outside.path, || sender([192_u8, 0, 2, 1], 99)).unwrap();
+        let of_machine = common::udp::socket(99);
+        for words in ["--force enable", "reload"] {
+            run("sh", &["-c", ufw, &own, words]);
+            machine.net.restore_rules();
+            assert_eq!(common::ask_patiently(Some(&outside.path), [192_u8, 0, 2, 1], 8080), "web 192.0.2.9");
+            assert_eq!(common::ask_patiently(Some(&web), [192_u8, 0, 2, 9], 80), "far 192.0.2.1");
+            assert!(!echoes(&asker, &of_machine), "{words:?}");
+        }
+    });
+}
+
+#[test]
 fn what_iptables_legacy_keeps_back_is_told() {
     on_a_host(|| {
         let machine = Machine::new();
