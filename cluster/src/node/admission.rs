@@ -44,7 +44,7 @@ impl Call {
     /// If there is no such method, or somebody speaks for others who may not.
     pub(super) fn read(request: &mut Request<Body>) -> Result<Call, Status> {
         let path = request.uri().path().to_owned();
-        let (access, place) = rule(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
+        let (access, place, _) = rule(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
         let header = request.headers_mut().remove(CALLER);
         let passed_on = header.is_some();

@@ -35,6 +35,7 @@ use crate::api::{
 use crate::error::{Error, kind_of};
 use crate::model::NodeRole;
 use crate::surroundings::Clock;
+use crate::wire::access::has_stand_in;
 use crate::wire::{Caller, Lane, Peer};
 
 const NO_SWARM: &str = "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to connect this \
@@ -319,7 +320,7 @@ impl Entrance {
             Standing::Damaged(reason) => return Err(refused(ErrorKind::Internal, &reason)),
             Standing::Member(active) => active,
         };
-        if only_looks(path)
+        if has_stand_in(path)
             && let Some(words) = active.why_another_is_asked()
         {
             let hindered = || refused(ErrorKind::NotAManager, &words);
@@ -348,12 +349,6 @@ impl Entrance {
         })?;
         Ok(answer.map(Body::new))
     }
-}
-
-/// Whether a call changes nothing, so that any manager may be asked in this one's place.
-fn only_looks(path: &str) -> bool {
-    let call = path.strip_prefix("/skep.v1.Control/").unwrap_or_default();
-    ["Get", "List", "ServiceLogs"].iter().any(|verb| call.starts_with(verb))
 }
 
 #[cfg(test)]

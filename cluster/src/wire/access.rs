@@ -22,30 +22,55 @@ pub(crate) enum Place {
     Leader,
 }
 
-/// Both for the method at `path` (`/skep.v1.Service/Method`); `None` for what does not exist.
-pub(crate) fn rule(path: &str) -> Option<(Access, Place)> {
+/// Who else may be asked by a user whose own manager does not work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StandIn {
+    /// He is told what is wrong with his own.
+    Nobody,
+    /// The method only looks.
+    AnyManager,
+}
+
+/// All three for the method at `path` (`/skep.v1.Service/Method`); `None` for what does not exist.
+pub(crate) fn rule(path: &str) -> Option<(Access, Place, StandIn)> {
     let (service, method) = path.strip_prefix("/skep.v1.")?.split_once('/')?;
     Some(match (service, method) {
-        ("Ca", "GetRootCa") => (Access::Anyone, Place::Here),
-        ("Ca", "IssueCertificate") => (Access::Anyone, Place::Leader),
+        ("Ca", "GetRootCa") => (Access::Anyone, Place::Here, StandIn::Nobody),
+        ("Ca", "IssueCertificate") => (Access::Anyone, Place::Leader, StandIn::Nobody),
         (
             "Dispatcher",
             "Session" | "Heartbeat" | "Assignments" | "UpdateTaskStatus" | "Applied" | "Drained" | "TellUsage"
             | "SignOff",
         )
         | ("LogBroker", "ListenSubscriptions" | "PublishLogs" | "ServeTunnel")
-        | ("Control", "CreateAttachment" | "UpdateAttachment" | "RemoveAttachment") => (Access::Node, Place::Leader),
-        ("Raft", "AppendEntries" | "Vote" | "PreVote" | "InstallSnapshot") => (Access::Manager, Place::Here),
-        ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, Place::Leader),
+        | ("Control", "CreateAttachment" | "UpdateAttachment" | "RemoveAttachment") => {
+            (Access::Node, Place::Leader, StandIn::Nobody)
+        }
+        ("Raft", "AppendEntries" | "Vote" | "PreVote" | "InstallSnapshot") => {
+            (Access::Manager, Place::Here, StandIn::Nobody)
+        }
+        ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, Place::Leader, StandIn::Nobody),
         // By every node, at a port of its own.
-        ("Layers", "Fetch") => (Access::Node, Place::Here),
-        ("Moves", "TellAddress") => (Access::Manager, Place::Here),
-        ("RaftMembership", "TakeOver" | "Position" | "Reach") => (Access::Manager, Place::Here),
+        ("Layers", "Fetch") => (Access::Node, Place::Here, StandIn::Nobody),
+        ("Moves", "TellAddress") => (Access::Manager, Place::Here, StandIn::Nobody),
+        ("RaftMembership", "TakeOver" | "Position" | "Reach") => (Access::Manager, Place::Here, StandIn::Nobody),
+        (
+            "Control",
+            "GetCluster" | "GetUnlockKey" | "GetNode" | "GetService" | "GetTask" | "GetNetwork" | "GetBlob",
+        )
+        | ("Control", "ListNodes" | "ListServices" | "ListTasks" | "ListNetworks" | "ListBlobs" | "ServiceLogs") => {
+            (Access::Manager, Place::Leader, StandIn::AnyManager)
+        }
         ("RaftMembership", "JoinRaft" | "LeaveRaft") | ("Images", "List") | ("Control", _) => {
-            (Access::Manager, Place::Leader)
+            (Access::Manager, Place::Leader, StandIn::Nobody)
         }
         _ => return None,
     })
+}
+
+/// Whether another manager may be asked for the method at `path`, in the place of one that does not work.
+pub(crate) fn has_stand_in(path: &str) -> bool {
+    matches!(rule(path), Some((_, _, StandIn::AnyManager)))
 }
 
 /// Whether a node of `role` (`None`: no certificate) passes.
@@ -76,6 +101,12 @@ mod tests {
         assert!(methods > 30);
         assert_eq!(rule("/skep.v1.Raft/Other"), None);
         assert_eq!(rule("/grpc.health.v1.Health/Check"), None);
+    }
+
+    #[test]
+    fn another_manager_stands_in_by_the_table_and_not_by_a_name() {
+        assert!(has_stand_in("/skep.v1.Control/ListNodes"));
+        assert!(!has_stand_in("/skep.v1.Control/RemoveNode") && !has_stand_in("/skep.v1.Control/GetOrCreate"));
     }
 
     #[test]
