@@ -121,7 +121,7 @@ impl Swarm {
             edit.number_removed(&mut asked.ports, &given.ports)?;
         }
         let mut edit = edit.clone();
-        let mut missing = edit.missing(spec)?;
+        let mut missing = Vec::new();
         for name in edit.networks.removed.clone() {
             // The specification has ids, but for the networks that every node has by itself.
             let id = if PREDEFINED_NETWORKS.contains(&name.as_str()) {
@@ -135,7 +135,7 @@ impl Swarm {
             }
             edit.networks.removed.push(id);
         }
-        edit.apply(spec)?;
+        missing.extend(edit.apply(spec)?);
         Ok(missing.iter().map(|what| format!("not removed: the service has no {what}")).collect())
     }
 }
@@ -164,62 +164,14 @@ impl Edit {
         Ok(())
     }
 
-    /// What is to be removed and is not there, in words; networks aside.
-    fn missing(&self, spec: &ServiceSpec) -> Result<Vec<String>> {
-        let labels = spec.annotations.clone().unwrap_or_default().labels;
-        let ports = spec.endpoint.clone().unwrap_or_default().ports;
-        let task = spec.task.clone().unwrap_or_default();
-        let (placement, own) = (task.placement.unwrap_or_default(), task.container.unwrap_or_default());
-        let (spread, affinities) = request::preferences(&self.preferences.removed);
-        let liked: Vec<String> = affinities.into_iter().map(|affinity| affinity.service).collect();
-        let mut missing: Vec<String> = Vec::new();
-        let mut look = |what: &str, removed: &[String], is_there: &dyn Fn(&String) -> bool| {
-            missing.extend(removed.iter().filter(|&key| !is_there(key)).map(|key| format!("{what} {key}")));
-        };
-        look("label", &self.labels.removed, &|key| labels.contains_key(key));
-        look("dependency", &self.after.removed, &|key| spec.after.iter().any(|it| it.service == *key));
-        look("constraint", &self.constraints.removed, &|key| {
-            placement.constraints.iter().any(|it| bare(it) == bare(key))
-        });
-        look("spread over", &spread, &|key| placement.spread.contains(key));
-        look("affinity to", &liked, &|key| placement.affinities.iter().any(|it| it.service == *key));
-        look("container label", &self.container_labels.removed, &|key| own.labels.contains_key(key));
-        look("variable called", &self.env.removed, &|key| own.env.iter().any(|it| name(it) == key.as_str()));
-        look("group", &self.groups.removed, &|key| own.groups.contains(key));
-        look("DNS server", &self.dns_nameservers.removed, &|key| own.dns_nameservers.contains(key));
-        look("search domain", &self.dns_search.removed, &|key| own.dns_search.contains(key));
-        look("DNS option", &self.dns_options.removed, &|key| own.dns_options.contains(key));
-        look("sysctl", &self.sysctls.removed, &|key| own.sysctls.contains_key(key));
-        look("ulimit", &self.ulimits.removed, &|key| own.ulimits.iter().any(|it| it.name == *key));
-        look("device at", &self.devices.removed, &|key| own.devices.iter().any(|it| it.target == *key));
-        look("security option", &self.security_opt.removed, &|key| {
-            own.security_opt.iter().any(|it| means_option(key, it))
-        });
-        look("mount at", &self.mounts.removed, &|key| own.mounts.iter().any(|it| same_place(key, &it.target)));
-        look("secret called", &self.secrets.removed, &|key| own.secrets.iter().any(|it| it.name == *key));
-        look("config called", &self.configs.removed, &|key| own.configs.iter().any(|it| it.name == *key));
-        for host in self.hosts.removed.iter().filter(|host| !own.hosts.iter().any(|line| means_host(host, line))) {
-            missing.push(format!("host {} {}", host.name, host.address).trim_end().to_owned());
-        }
-        for port in &self.ports.removed {
-            let port = request::port(port)?;
-            if !ports.iter().any(|it| means_port(&port, it)) {
-                let target = format!("{}/{}", port.target_port, port.protocol().word());
-                missing.push(match port.published_port {
-                    0 => format!("target port {target}"),
-                    published => format!("port {published}:{target}"),
-                });
-            }
-        }
-        Ok(missing)
-    }
-
-    fn apply(&self, spec: &mut ServiceSpec) -> Result<()> {
-        pairs(&mut spec.annotations.get_or_insert_default().labels, &self.labels);
-        ports(&mut spec.endpoint.get_or_insert_default().ports, &self.ports)?;
-        self.task(spec.task.get_or_insert_default())?;
+    /// Returns what was to be removed and is not there, in words; networks aside, which are named in two ways.
+    fn apply(&self, spec: &mut ServiceSpec) -> Result<Vec<String>> {
+        let mut editor = Editor::default();
+        editor.pairs("label", &mut spec.annotations.get_or_insert_default().labels, &self.labels);
+        editor.ports(&mut spec.endpoint.get_or_insert_default().ports, &self.ports)?;
+        self.task(spec.task.get_or_insert_default(), &mut editor)?;
         let after = self.after.added.iter().map(request::dependency).collect::<Result<Vec<_>>>()?;
-        spec.after.retain(|old| !self.after.removed.contains(&old.service));
+        editor.remove("dependency", &mut spec.after, &self.after.removed, |key, old| old.service == key);
         put(&mut spec.after, after, |old, new| old.service == new.service);
         if let Some(replicas) = self.replicas {
             match &mut spec.mode {
@@ -242,17 +194,21 @@ impl Edit {
             return Err(Error::bad_argument("a schedule can only be used with cron mode"));
         }
         request::set(spec, &self.set)?;
-        check::check(spec)
+        check::check(spec)?;
+        Ok(editor.missing)
     }
 
-    fn task(&self, task: &mut TaskSpec) -> Result<()> {
+    fn task(&self, task: &mut TaskSpec, editor: &mut Editor) -> Result<()> {
         let placement = task.placement.get_or_insert_default();
-        placement.constraints.retain(|rule| !self.constraints.removed.iter().any(|gone| bare(gone) == bare(rule)));
+        editor.remove("constraint", &mut placement.constraints, &self.constraints.removed, |key, old| {
+            bare(key) == bare(old)
+        });
         add_missing(&mut placement.constraints, self.constraints.added.iter().cloned());
         let (fewer, fewer_affinities) = request::preferences(&self.preferences.removed);
         let (more, more_affinities) = request::preferences(&self.preferences.added);
-        list(&mut placement.spread, &Change { removed: fewer, added: more });
-        placement.affinities.retain(|old| !fewer_affinities.iter().any(|gone| gone.service == old.service));
+        editor.list("spread over", &mut placement.spread, &Change { removed: fewer, added: more });
+        let services: Vec<String> = fewer_affinities.into_iter().map(|affinity| affinity.service).collect();
+        editor.remove("affinity to", &mut placement.affinities, &services, |key, old| old.service == key);
         put(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
         self.reserve(task)?;
         task.networks.retain(|attached| !self.networks.removed.contains(&attached.target));
@@ -261,7 +217,7 @@ impl Edit {
         if self.force {
             task.force_update += 1;
         }
-        self.container(task.container.get_or_insert_default())
+        self.container(task.container.get_or_insert_default(), editor)
     }
 
     fn reserve(&self, task: &mut TaskSpec) -> Result<()> {
@@ -281,27 +237,27 @@ impl Edit {
         Ok(())
     }
 
-    fn container(&self, container: &mut ContainerSpec) -> Result<()> {
-        pairs(&mut container.labels, &self.container_labels);
-        container.env.retain(|variable| !self.env.removed.iter().any(|removed| removed == name(variable)));
+    fn container(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
+        editor.pairs("container label", &mut container.labels, &self.container_labels);
+        editor.remove("variable called", &mut container.env, &self.env.removed, |key, old| name(old) == key);
         container.env = overridden(container.env.drain(..).chain(self.env.added.iter().cloned()));
-        list(&mut container.groups, &self.groups);
-        list(&mut container.dns_nameservers, &self.dns_nameservers);
-        list(&mut container.dns_search, &self.dns_search);
-        list(&mut container.dns_options, &self.dns_options);
-        hosts(&mut container.hosts, &self.hosts);
-        pairs(&mut container.sysctls, &self.sysctls);
+        editor.list("group", &mut container.groups, &self.groups);
+        editor.list("DNS server", &mut container.dns_nameservers, &self.dns_nameservers);
+        editor.list("search domain", &mut container.dns_search, &self.dns_search);
+        editor.list("DNS option", &mut container.dns_options, &self.dns_options);
+        editor.hosts(&mut container.hosts, &self.hosts);
+        editor.pairs("sysctl", &mut container.sysctls, &self.sysctls);
         let ulimits: Vec<_> = self.ulimits.added.iter().map(request::ulimit).collect();
-        container.ulimits.retain(|limit| !self.ulimits.removed.contains(&limit.name));
+        editor.remove("ulimit", &mut container.ulimits, &self.ulimits.removed, |key, old| old.name == key);
         put(&mut container.ulimits, ulimits, |old, new| old.name == new.name);
         self.capabilities(container);
-        self.privileges(container)?;
+        self.privileges(container, editor)?;
         let mounts = self.mounts.added.iter().map(request::mount).collect::<Result<Vec<_>>>()?;
         check::mounts(&mounts)?;
-        container.mounts.retain(|old| !self.mounts.removed.iter().any(|target| same_place(target, &old.target)));
+        editor.remove("mount at", &mut container.mounts, &self.mounts.removed, |key, old| same_place(key, &old.target));
         put(&mut container.mounts, mounts, |old, new| same_place(&old.target, &new.target));
-        files(&mut container.secrets, &self.secrets, request::secret)?;
-        files(&mut container.configs, &self.configs, request::config)
+        editor.files("secret called", &mut container.secrets, &self.secrets, request::secret)?;
+        editor.files("config called", &mut container.configs, &self.configs, request::config)
     }
 
     fn capabilities(&self, container: &mut ContainerSpec) {
@@ -321,9 +277,9 @@ impl Edit {
         }
     }
 
-    fn privileges(&self, container: &mut ContainerSpec) -> Result<()> {
+    fn privileges(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
         let devices = self.devices.added.iter().map(request::mapped).collect::<Result<Vec<_>>>()?;
-        container.devices.retain(|old| !self.devices.removed.contains(&old.target));
+        editor.remove("device at", &mut container.devices, &self.devices.removed, |key, old| old.target == key);
         put(&mut container.devices, devices, |old, new| old.target == new.target);
         if self.security_opt.added.is_empty() && self.security_opt.removed.is_empty() {
             // In another order they would be another container's.
@@ -333,12 +289,81 @@ impl Edit {
         let options = options.collect::<Result<Vec<_>>>()?;
         // The parts of an SELinux label stand side by side.
         let is_part = |option: &str| option.starts_with("label=") && option.contains(':');
-        container.security_opt.retain(|old| {
-            !self.security_opt.removed.iter().any(|removed| means_option(removed, old))
-                && !options.iter().any(|new| subject(new) == subject(old) && !(is_part(new) && is_part(old)))
+        editor.remove("security option", &mut container.security_opt, &self.security_opt.removed, |key, old| {
+            means_option(key, old)
         });
+        container
+            .security_opt
+            .retain(|old| !options.iter().any(|new| subject(new) == subject(old) && !(is_part(new) && is_part(old))));
         container.security_opt.extend(options);
         container.security_opt = privileges::settled(mem::take(&mut container.security_opt));
+        Ok(())
+    }
+}
+
+/// Changes lists, and notes what is to go and is not there. `what` is how a user reads of one of a list's items.
+#[derive(Default)]
+struct Editor {
+    missing: Vec<String>,
+}
+
+impl Editor {
+    fn remove<T>(&mut self, what: &str, list: &mut Vec<T>, keys: &[String], means: impl Fn(&str, &T) -> bool) {
+        self.remove_by(list, keys, |key, old| means(key.as_str(), old), |key| format!("{what} {key}"));
+    }
+
+    fn remove_by<K, T>(
+        &mut self,
+        list: &mut Vec<T>,
+        keys: &[K],
+        means: impl Fn(&K, &T) -> bool,
+        in_words: impl Fn(&K) -> String,
+    ) {
+        self.missing.extend(keys.iter().filter(|&key| !list.iter().any(|old| means(key, old))).map(in_words));
+        list.retain(|old| !keys.iter().any(|key| means(key, old)));
+    }
+
+    fn list(&mut self, what: &str, list: &mut Vec<String>, change: &Change<String, String>) {
+        self.remove(what, list, &change.removed, |key, old| old == key);
+        add_missing(list, change.added.iter().cloned());
+    }
+
+    fn pairs(&mut self, what: &str, pairs: &mut BTreeMap<String, String>, change: &Change<String, (String, String)>) {
+        let mut kept: Vec<(String, String)> = mem::take(pairs).into_iter().collect();
+        self.remove(what, &mut kept, &change.removed, |key, old| old.0 == key);
+        pairs.extend(kept.into_iter().chain(change.added.iter().cloned()));
+    }
+
+    fn files(
+        &mut self,
+        what: &str,
+        files: &mut Vec<BlobReference>,
+        change: &Change<String, docker::FileReference>,
+        read: impl Fn(&docker::FileReference) -> Result<BlobReference>,
+    ) -> Result<()> {
+        self.remove(what, files, &change.removed, |key, old| old.name == key);
+        let added = change.added.iter().map(read).collect::<Result<Vec<_>>>()?;
+        // The same one anew, with another owner or other permissions. Two different ones at one place are refused.
+        put(files, added, |old, new| old.name == new.name && old.target == new.target);
+        Ok(())
+    }
+
+    fn hosts(&mut self, lines: &mut Vec<String>, change: &Change<Host, Host>) {
+        let in_words = |host: &Host| format!("host {} {}", host.name, host.address).trim_end().to_owned();
+        self.remove_by(lines, &change.removed, |host, line| means_host(host, line), in_words);
+        add_missing(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
+    }
+
+    fn ports(
+        &mut self,
+        ports: &mut Vec<PortConfig>,
+        change: &Change<docker::PortConfig, docker::PortConfig>,
+    ) -> Result<()> {
+        let read = |ports: &[docker::PortConfig]| ports.iter().map(request::port).collect::<Result<Vec<_>>>();
+        let removed = read(&change.removed)?;
+        self.remove_by(ports, &removed, means_port, port_in_words);
+        let which = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
+        put(ports, read(&change.added)?, |old, new| which(old) == which(new));
         Ok(())
     }
 }
@@ -379,23 +404,6 @@ fn subject(option: &str) -> &str {
     option.split_once(['=', ':']).map_or(option, |(subject, _)| subject)
 }
 
-fn files(
-    files: &mut Vec<BlobReference>,
-    change: &Change<String, docker::FileReference>,
-    read: impl Fn(&docker::FileReference) -> Result<BlobReference>,
-) -> Result<()> {
-    files.retain(|file| !change.removed.contains(&file.name));
-    let added = change.added.iter().map(read).collect::<Result<Vec<_>>>()?;
-    // The same one anew, with another owner or other permissions. Two different ones at one place are refused.
-    put(files, added, |old, new| old.name == new.name && old.target == new.target);
-    Ok(())
-}
-
-fn list(list: &mut Vec<String>, change: &Change<String, String>) {
-    list.retain(|item| !change.removed.contains(item));
-    add_missing(list, change.added.iter().cloned());
-}
-
 /// What is there keeps its place: in another order, it would be another container's.
 fn add_missing(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
     for item in added {
@@ -412,13 +420,6 @@ fn put<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
         list.retain(|old| !is_same(old, &new));
         list.insert(place, new);
     }
-}
-
-fn pairs(pairs: &mut BTreeMap<String, String>, change: &Change<String, (String, String)>) {
-    for key in &change.removed {
-        pairs.remove(key);
-    }
-    pairs.extend(change.added.iter().cloned());
 }
 
 /// The name of `NAME=VALUE`.
@@ -440,20 +441,12 @@ pub fn overridden(variables: impl IntoIterator<Item = String>) -> Vec<String> {
     kept
 }
 
-fn hosts(lines: &mut Vec<String>, change: &Change<Host, Host>) {
-    for removed in &change.removed {
-        lines.retain(|line| !means_host(removed, line));
+fn port_in_words(port: &PortConfig) -> String {
+    let target = format!("{}/{}", port.target_port, port.protocol().word());
+    match port.published_port {
+        0 => format!("target port {target}"),
+        published => format!("port {published}:{target}"),
     }
-    add_missing(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
-}
-
-fn ports(ports: &mut Vec<PortConfig>, change: &Change<docker::PortConfig, docker::PortConfig>) -> Result<()> {
-    let read = |ports: &[docker::PortConfig]| ports.iter().map(request::port).collect::<Result<Vec<_>>>();
-    let removed = read(&change.removed)?;
-    ports.retain(|port| !removed.iter().any(|removed| means_port(removed, port)));
-    let which = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
-    put(ports, read(&change.added)?, |old, new| which(old) == which(new));
-    Ok(())
 }
 
 #[cfg(test)]
@@ -513,10 +506,9 @@ mod tests {
             mounts: Change { removed: Vec::new(), added: vec![tmpfs] },
             ..Edit::default()
         };
-        assert!(edit.missing(&spec).unwrap().is_empty());
-        let missing = edit.missing(&ServiceSpec::default()).unwrap();
-        assert_eq!(missing, ["variable called B", "host db 10.0.0.1", "target port 80/tcp"]);
-        edit.apply(&mut spec).unwrap();
+        let missing = edit.apply(&mut ServiceSpec::default()).unwrap();
+        assert_eq!(missing, ["target port 80/tcp", "variable called B", "host db 10.0.0.1"]);
+        assert!(edit.apply(&mut spec).unwrap().is_empty());
         let container = spec.task.unwrap().container.unwrap();
         assert_eq!(spec.endpoint.unwrap().ports, [port(9090)]);
         assert_eq!(container.env, ["A=3", "C=4"]);
@@ -663,11 +655,11 @@ mod tests {
             security_opt: words("label=level:s0 label=type:old no-new-privileges"),
             ..ContainerSpec::default()
         };
-        edit.container(&mut own).unwrap();
+        edit.container(&mut own, &mut Editor::default()).unwrap();
         assert_eq!(own.security_opt, ["label=level:s0", "label=type:new"]);
         let mut asked = vec![port(0), port(0)];
         edit.number_removed(&mut asked, &[port(30000), port(30001)]).unwrap();
-        ports(&mut asked, &edit.ports).unwrap();
+        Editor::default().ports(&mut asked, &edit.ports).unwrap();
         assert_eq!(asked, [port(0)]);
     }
 }
