@@ -7,6 +7,7 @@ mod container;
 mod converged;
 mod events;
 mod logins;
+mod network_spec;
 mod networks;
 mod nodes;
 mod order;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tonic::Request;
 
-use super::{ControlService, refs, spec};
+use super::{ControlService, network_spec, refs, spec};
 use crate::api::{
     CreateNetworkRequest, CreateNetworkResponse, GetNetworkRequest, GetNetworkResponse, ListNetworksRequest,
     ListNetworksResponse, RemoveNetworkRequest, RemoveNetworkResponse,
@@ -54,7 +54,7 @@ impl ControlService {
         let id = self.surroundings.chance.id();
         let made = self.write(|view| {
             let mut wanted = asked.clone();
-            spec::check_network(view, &mut wanted)?;
+            network_spec::check_network(view, &mut wanted)?;
             let network = Network { id: id.as_str().into(), spec: wanted, ..Network::default() };
             Ok((vec![create(network)], id.clone()))
         });
@@ -77,7 +77,7 @@ impl ControlService {
         let taken = subnet::taken(std::iter::once((network.ipam.as_slice(), network.name())));
         let shown = |node: &Arc<Node>| {
             let mut node = Node::clone(node);
-            if let Some(clash) = spec::clash(&node, &taken) {
+            if let Some(clash) = network_spec::clash(&node, &taken) {
                 let report = node.network_report.get_or_insert_default();
                 report.failures.entry(network.id.to_string()).or_insert(clash);
             }

@@ -6,7 +6,7 @@ use ipnet::Ipv4Net;
 use skep_common::duration::SECOND_NS;
 use tonic::Request;
 
-use super::{ControlService, out_of_sequence, refs, spec};
+use super::{ControlService, network_spec, out_of_sequence, refs, spec};
 use crate::api::{
     self, GetNodeRequest, GetNodeResponse, ListNodesRequest, ListNodesResponse, ObjectKind, RemoveNodeRequest,
     RemoveNodeResponse, UpdateNodeRequest, UpdateNodeResponse,
@@ -20,14 +20,14 @@ impl ControlService {
     pub(super) async fn list_nodes(&self, _: Request<ListNodesRequest>) -> Result<ListNodesResponse, Error> {
         let view = self.read().await?;
         let taken = taken(&view);
-        let shown = |node: &Arc<Node>| with_clash(self.with_raft(node), spec::clash(node, &taken));
+        let shown = |node: &Arc<Node>| with_clash(self.with_raft(node), network_spec::clash(node, &taken));
         Ok(ListNodesResponse { nodes: view.nodes().values().map(shown).collect() })
     }
 
     pub(super) async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<GetNodeResponse, Error> {
         let view = self.read().await?;
         let node = refs::node(&view, &request.into_inner().r#ref)?;
-        Ok(GetNodeResponse { node: Some(with_clash(self.with_raft(&node), spec::clash(&node, &taken(&view)))) })
+        Ok(GetNodeResponse { node: Some(with_clash(self.with_raft(&node), network_spec::clash(&node, &taken(&view)))) })
     }
 
     pub(super) async fn update_node(&self, request: Request<UpdateNodeRequest>) -> Result<UpdateNodeResponse, Error> {

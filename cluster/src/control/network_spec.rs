@@ -1,0 +1,253 @@
+//! Checks the networks that users ask for: by themselves, against the others, and against what the nodes reach.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use ipnet::{Ipv4Net, Ipv6Net};
+
+use super::spec::{check_name, invalid};
+use crate::error::Error;
+use crate::model::subnet::{self, SubnetError};
+use crate::model::{IpamConfig, Network, NetworkSpec, Node, PREDEFINED_NETWORKS, chosen_vni, is_encrypted};
+use crate::store::{View, check_since};
+
+/// IPv4's smallest, and the largest that a link can have.
+const MTU_MIN: u32 = 68;
+const MTU_MAX: u32 = 65535;
+/// The level of the state from which on managers know all subnets of an overlay.
+const SEVERAL_SUBNETS_SINCE: u32 = 1;
+
+/// Checks a network's spec.
+///
+/// # Errors
+/// What is wrong with it, in docker's words.
+pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), Error> {
+    check_name(&spec.annotations)?;
+    if spec.driver.is_empty() {
+        spec.driver = "overlay".into();
+    }
+    if !spec.config_from.is_empty() {
+        check_nodes_own(spec)?;
+    } else if spec.driver != "overlay" {
+        return Err(invalid(format!("network driver {:?} cannot span nodes: use overlay", spec.driver)));
+    }
+    let name = spec.annotations.name.as_str();
+    if PREDEFINED_NETWORKS.contains(&name) || name == "skep_gwbridge" || name == "docker_gwbridge" {
+        return Err(Error::forbidden(format!("operation is not permitted on predefined {name} network")));
+    }
+    let live = || view.networks().values().filter(|network| !network.pending_delete);
+    if view.networks_called(name).any(|network| !network.pending_delete) {
+        return Err(Error::conflict(format!("network with name {name} already exists")));
+    }
+    if spec.ingress && live().any(|network| network.spec.ingress) {
+        return Err(Error::conflict("ingress network already exists: remove it first (\"skep network rm ingress\")"));
+    }
+    check_driver_options(spec)?;
+    if spec.ipam.len() > 1 {
+        check_several(view, spec)?;
+    }
+    // What the allocator chooses, it has compared with the others.
+    if !spec.ipam.is_empty() {
+        // One that the allocator has not seen yet is going to have what it asks for.
+        let both =
+            live().flat_map(|network| [&network.ipam, &network.spec.ipam].map(|ipam| (&ipam[..], network.name())));
+        let taken = subnet::taken(both);
+        subnet::check_all(&spec.ipam, name, taken).map_err(|error| match error {
+            SubnetError::Taken { .. } => Error::conflict(format!("invalid pool request: {error}")),
+            _ => invalid(error.to_string()),
+        })?;
+    }
+    spec.ipam.iter().try_for_each(|config| check_no_node_is_in(view, config))?;
+    spec.ipam.iter().try_for_each(|config| check_no_node_reaches(view, config))?;
+    check_ipv6(live(), spec)
+}
+
+/// Whether an overlay can have several subnets.
+fn check_several(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
+    if spec.ingress {
+        return Err(invalid(
+            "the network of the routing mesh has one subnet: leave out the others, or take a larger one",
+        ));
+    }
+    if spec.ipam.iter().any(|config| config.subnet.is_empty()) {
+        return Err(invalid("of several subnets none is chosen by itself: name each with --subnet"));
+    }
+    check_since(view, SEVERAL_SUBNETS_SINCE, "a network with several subnets")
+        .map_err(|error| Error::conflict(error.to_string()))
+}
+
+/// An overlay's IPv6 subnet has room for the IPv4 addresses, and is nobody else's.
+fn check_ipv6<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSpec) -> Result<(), Error> {
+    if spec.ipv6_subnet.is_empty() {
+        return Ok(());
+    }
+    let subnet = spec.ipv6_subnet.parse::<Ipv6Net>().ok().filter(|subnet| subnet.trunc() == *subnet);
+    let Some(subnet) = subnet.filter(|subnet| subnet.prefix_len() <= 96) else {
+        return Err(invalid(format!("invalid IPv6 subnet {}: a prefix of 96 bits at most", spec.ipv6_subnet)));
+    };
+    for network in live {
+        let other: Option<Ipv6Net> = network.spec.ipv6_subnet.parse().ok();
+        if other.is_some_and(|other| other.contains(&subnet.network()) || subnet.contains(&other.network())) {
+            let (name, other) = (network.name(), &network.spec.ipv6_subnet);
+            return Err(Error::conflict(format!(
+                "invalid pool request: subnet {subnet} overlaps with {other} of network {name}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// A network that each node makes for itself, with settings that it has.
+fn check_nodes_own(spec: &NetworkSpec) -> Result<(), Error> {
+    if !["macvlan", "ipvlan", "bridge"].contains(&spec.driver.as_str()) {
+        return Err(invalid(format!(
+            "a {} network has no settings of the nodes: leave out --config-from, or take macvlan or ipvlan",
+            spec.driver
+        )));
+    }
+    if spec.ingress {
+        return Err(invalid("--ingress is for overlay networks only"));
+    }
+    if !spec.ipam.is_empty() || !spec.driver_options.is_empty() || spec.internal {
+        return Err(invalid(format!("it has the settings of each node's {}: leave out its own", spec.config_from)));
+    }
+    Ok(())
+}
+
+/// To containers on such a network, the node would be gone, and answers of published ports would go astray.
+fn check_no_node_is_in(view: &View, config: &IpamConfig) -> Result<(), Error> {
+    let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
+    let is_in = |address: &str| address.parse::<Ipv4Addr>().is_ok_and(|address| subnet.contains(&address));
+    for node in view.nodes().values() {
+        if let Some(address) = [&node.data_path_addr, &node.status.addr].into_iter().find(|address| is_in(address)) {
+            return Err(Error::conflict(format!(
+                "invalid pool request: node {} has the address {address} in {subnet}: take another --subnet",
+                node.hostname()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Containers on such a network would lose sight of what is there, and answers to it would end on the overlay.
+fn check_no_node_reaches(view: &View, config: &IpamConfig) -> Result<(), Error> {
+    let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
+    for node in view.nodes().values().filter(|node| !node.is_down()) {
+        if let Some(route) = routes(node).find(|route| subnet::overlap(route, &subnet)) {
+            return Err(Error::conflict(format!(
+                "invalid pool request: subnet {subnet} overlaps with {route}, which node {} reaches elsewhere: take another \
+                 --subnet",
+                node.hostname()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// What a node reaches elsewhere. Two halves of everything are a default route, as tunnels set it.
+fn routes(node: &Node) -> impl Iterator<Item = Ipv4Net> {
+    let routes = node.description.iter().flat_map(|known| &known.routes);
+    routes.filter_map(|route| route.parse::<Ipv4Net>().ok()).filter(|route| route.prefix_len() > 1)
+}
+
+/// The same for a node that has come since the networks were made, in words: what runs there stays. The networks' subnets
+/// are `taken`.
+pub(super) fn clash(node: &Node, taken: &[(Ipv4Net, &str)]) -> Option<String> {
+    routes(node).find_map(|route| {
+        let (subnet, network) = taken.iter().find(|(subnet, _)| subnet::overlap(&route, subnet))?;
+        Some(format!("subnet {subnet} of network {network} overlaps with {route}, which the node reaches elsewhere"))
+    })
+}
+
+/// What no node could carry out is refused here, before every node fails at it.
+fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
+    is_encrypted(&spec.driver_options).map_err(invalid)?;
+    chosen_vni(&spec.driver_options).map_err(invalid)?;
+    if let Some(mtu) = spec.driver_options.get("com.docker.network.driver.mtu")
+        && !mtu.parse::<u32>().is_ok_and(|mtu| (MTU_MIN..=MTU_MAX).contains(&mtu))
+    {
+        return Err(invalid(format!("invalid MTU {mtu:?}: it is between {MTU_MIN} and {MTU_MAX}")));
+    }
+    // Most of them are to keep something out, and would not.
+    let of_bridges = |option: &&String| option.starts_with("com.docker.network.bridge.");
+    match spec.driver_options.keys().find(of_bridges) {
+        Some(option) => Err(invalid(format!("option {option} is for networks with --driver bridge"))),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::StoreTransaction;
+    use crate::model::{Annotations, NodeDescription};
+    use crate::store::create;
+
+    #[test]
+    fn a_node_that_reaches_a_subnet_elsewhere_is_told_of() {
+        let routes = ["0.0.0.0/1", "10.0.0.0/16"].map(str::to_owned).to_vec();
+        let description = Some(NodeDescription { routes, ..NodeDescription::default() });
+        let node = Node { description, ..Node::default() };
+        let subnets = ["10.1.0.0/24", "10.0.3.0/24"].map(|subnet| (subnet.parse::<Ipv4Net>().unwrap(), "app"));
+        assert_eq!(clash(&node, &subnets[..1]), None);
+        let told = clash(&node, &subnets).unwrap();
+        assert!(told.starts_with("subnet 10.0.3.0/24 of network app overlaps with 10.0.0.0/16,"), "{told}");
+    }
+
+    #[test]
+    fn a_network_that_no_node_could_carry_is_refused() {
+        let mut view = View::default();
+        let ipam = |subnet: &str| vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }];
+        let spec = |name: &str| NetworkSpec {
+            annotations: Annotations { name: name.into(), ..Annotations::default() },
+            ..NetworkSpec::default()
+        };
+        let app = Network { id: "n1".into(), spec: spec("app"), ipam: ipam("10.0.1.0/24"), ..Default::default() };
+        let routes = ["0.0.0.0/1", "192.168.0.0/16"].map(str::to_owned).to_vec();
+        let description = Some(NodeDescription { hostname: "host1".into(), routes, ..NodeDescription::default() });
+        let actions = vec![create(app), create(Node { id: "m".into(), description, ..Node::default() })];
+        view.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        let check = |change: &dyn Fn(&mut NetworkSpec)| {
+            let mut spec = spec("web");
+            change(&mut spec);
+            check_network(&view, &mut spec).map_err(|status| status.message().to_owned())
+        };
+        let option = |name: &str, value: &str| {
+            let (name, value) = (name.to_owned(), value.to_owned());
+            check(&move |spec| drop(spec.driver_options.insert(name.clone(), value.clone())))
+        };
+        assert_eq!(option("encrypted", ""), Ok(()));
+        assert!(option("encrypted", "perhaps").unwrap_err().contains("say true or false"));
+        let identifier = "com.docker.network.driver.overlay.vxlanid_list";
+        assert_eq!(option(identifier, "4200"), Ok(()));
+        for bad in ["", "0", "16777216", "4200,4201"] {
+            assert!(option(identifier, bad).unwrap_err().contains("give one number between 1 and 16777215"), "{bad}");
+        }
+        assert!(option("com.docker.network.bridge.enable_icc", "false").unwrap_err().contains("--driver bridge"));
+        assert_eq!(option("com.docker.network.driver.mtu", "1400"), Ok(()));
+        for bad in ["", "x", "-1", "67", "65536", "1e3"] {
+            assert!(option("com.docker.network.driver.mtu", bad).unwrap_err().contains("invalid MTU"), "{bad}");
+        }
+        assert_eq!(check(&|spec| spec.ipam = ipam("10.0.2.0/24")), Ok(()));
+        assert_eq!(
+            check(&|spec| spec.ipam = ipam("10.0.1.128/25")),
+            Err("invalid pool request: subnet 10.0.1.128/25 overlaps with 10.0.1.0/24 of network app".into())
+        );
+        let refused = check(&|spec| spec.ipam = ipam("192.168.7.0/24")).unwrap_err();
+        assert!(refused.contains("overlaps with 192.168.0.0/16, which node host1 reaches elsewhere"), "{refused}");
+        for (subnet, is_fine) in
+            [("fd00:1::/64", true), ("fd00::/97", false), ("fd00::1/64", false), ("10.0.0.0/24", false)]
+        {
+            assert_eq!(check(&|spec| spec.ipv6_subnet = subnet.into()).is_ok(), is_fine, "{subnet}");
+        }
+        let several = |other: &str| [ipam("10.0.2.0/24"), ipam(other)].concat();
+        assert_eq!(check(&|spec| spec.ipam = several("10.0.3.0/24")), Ok(()));
+        for (other, words) in
+            [("10.0.2.8/29", "overlaps with 10.0.2.0/24 of network web"), ("", "name each with --subnet")]
+        {
+            assert!(check(&|spec| spec.ipam = several(other)).unwrap_err().contains(words), "{other}");
+        }
+        let of_the_mesh = |spec: &mut NetworkSpec| (spec.ingress, spec.ipam) = (true, several("10.0.3.0/24"));
+        assert!(check(&of_the_mesh).unwrap_err().contains("has one subnet"));
+    }
+}
