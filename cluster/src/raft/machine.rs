@@ -72,7 +72,8 @@ impl Machine {
         let view = view.and_then(|view| view.map_err(std::io::Error::other));
         let view = view.map_err(|error| StorageIOError::read_snapshot(Some(signature), AnyError::new(&error)))?;
         let older = older_snapshots(&self.views.borrow());
-        save(&self.file, &self.room, stored, older).await?;
+        let write = || save(self.file.clone(), &self.room, stored.clone(), older);
+        self.room.write(self.file.path(), write).await.map_err(|error| unsaved(&stored, &error))?;
         Ok(view)
     }
 
@@ -240,7 +241,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let data = files::run(self.room.files().as_ref(), move || view.snapshot().encode_to_vec()).await;
         let data = data.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
         let stored = Stored { meta, data: Arc::new(data) };
-        save(&self.file, &self.room, stored.clone(), older_snapshots(&self.view)).await?;
+        let older = older_snapshots(&self.view);
+        let write = || save(self.file.clone(), &self.room, stored.clone(), older);
+        self.room.write_aside(self.file.path(), write).await.map_err(|error| unsaved(&stored, &error))?;
         Ok(stored.to_openraft())
     }
 }
@@ -250,16 +253,13 @@ fn older_snapshots(view: &View) -> u64 {
     view.cluster().map_or(0, |cluster| cluster.spec.max_snapshots)
 }
 
-/// Where the disk is full it waits for room.
-async fn save(file: &Arc<SnapshotFile>, room: &Room, stored: Stored, older: u64) -> Result<(), Failure> {
-    let signature = stored.meta.signature();
-    let write = async || {
-        let (file, stored) = (file.clone(), stored.clone());
-        files::run(room.files().as_ref(), move || file.save(stored, older)).await?
-    };
-    room.write(file.path(), write)
-        .await
-        .map_err(|error| StorageIOError::write_snapshot(Some(signature), AnyError::new(&error)).into())
+/// One attempt, outside of the async threads.
+async fn save(file: Arc<SnapshotFile>, room: &Room, stored: Stored, older: u64) -> Result<(), std::io::Error> {
+    files::run(room.files().as_ref(), move || file.save(stored, older)).await?
+}
+
+fn unsaved(stored: &Stored, error: &std::io::Error) -> StorageIOError<RaftId> {
+    StorageIOError::write_snapshot(Some(stored.meta.signature()), AnyError::new(error))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub(super) struct Room {
     files: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
     lacking: Arc<Mutex<BTreeSet<(PathBuf, Need)>>>,
-    /// Since when each file is being written.
+    /// Since when raft waits for each file.
     begun: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     closing: CancellationToken,
     /// Why it is closed, if that is for a failure.
@@ -66,12 +66,25 @@ impl Room {
         work: impl Fn() -> W,
     ) -> Result<T, io::Error> {
         self.begun.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), self.clock.instant());
+        let done = self.write_aside(path, work).await;
+        self.begun.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
+        done
+    }
+
+    /// The same where raft goes on meanwhile: however long it takes, it is no [`Self::holdup`].
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub(super) async fn write_aside<T, W: Future<Output = Result<T, io::Error>>>(
+        &self,
+        path: &Path,
+        work: impl Fn() -> W,
+    ) -> Result<T, io::Error> {
         loop {
             match work().await {
                 Err(error) if is_full(&error) && !self.closing.is_cancelled() => self.set(path, Need::Now, false),
                 done => {
                     self.set(path, Need::Now, true);
-                    self.begun.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
                     return done;
                 }
             }
@@ -159,6 +172,7 @@ mod tests {
             clock.advance(limit);
             std::future::ready(Ok(room.holdup(limit)))
         };
+        assert_eq!(room.write_aside(Path::new("/snapshot"), write).await.unwrap(), None, "nobody waits for it");
         let told = room.write(Path::new("/log"), write).await.unwrap();
         assert_eq!(told.as_deref(), Some("the disk of /log does not answer"));
         assert_eq!(room.holdup(limit), None);

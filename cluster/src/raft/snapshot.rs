@@ -37,7 +37,10 @@ pub(super) struct SnapshotFile {
     files: Arc<dyn FileSystem>,
     path: PathBuf,
     key: Arc<DiskKey>,
+    /// Never held while the disk is waited for: async threads read it.
     current: Mutex<Option<Stored>>,
+    /// Keeps the writers of the files apart.
+    writing: Mutex<()>,
     /// Up to which entry the file reaches.
     reaches: watch::Sender<Option<LogId<RaftId>>>,
 }
@@ -58,7 +61,7 @@ impl SnapshotFile {
             Err(error) => return Err(context("read", path)(error)),
         };
         let reaches = watch::Sender::new(current.as_ref().and_then(|stored| stored.meta.last_log_id));
-        Ok(Self { files, path: path.to_owned(), key, current: Mutex::new(current), reaches })
+        Ok(Self { files, path: path.to_owned(), key, current: Mutex::new(current), writing: Mutex::new(()), reaches })
     }
 
     /// Where it is.
@@ -81,7 +84,8 @@ impl SnapshotFile {
     /// # Errors
     /// If it cannot be written. The older one is then still there.
     pub(super) fn save(&self, stored: Stored, older: u64) -> Result<(), std::io::Error> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current();
         if current.as_ref().is_some_and(|c| c.meta.last_log_id > stored.meta.last_log_id) {
             return Ok(());
         }
@@ -97,8 +101,9 @@ impl SnapshotFile {
             let _ = self.files.link(&self.path, &self.path.with_file_name(format!("{OLDER}{index:020}")));
         }
         self.files.replace(&self.path, &sealed).map_err(RaftError::from)?;
-        self.reaches.send_replace(stored.meta.last_log_id);
-        *current = Some(stored);
+        let reaches = stored.meta.last_log_id;
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(stored);
+        self.reaches.send_replace(reaches);
         if let Err(error) = self.prune(usize::try_from(older).unwrap_or(usize::MAX)) {
             tracing::warn!(error = crate::error::chain(&error), "old snapshots are not removed");
         }
@@ -110,7 +115,8 @@ impl SnapshotFile {
     /// # Errors
     /// If one cannot be read or written. What the newest was sealed with still opens it then.
     pub(super) fn reseal(&self) -> Result<(), RaftError> {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current();
         let newest = current.is_some().then(|| self.path.clone());
         let older = self.older().map_err(context("list the snapshots beside", &self.path))?;
         for path in older.into_iter().chain(newest) {
