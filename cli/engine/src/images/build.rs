@@ -8,6 +8,7 @@
 
 mod bases;
 mod cache;
+mod logins;
 mod steps;
 mod wanted;
 
@@ -25,6 +26,7 @@ use skep_runtime::kernel::remove_with_mounts;
 use skep_runtime::{Roots, Runtime};
 
 use self::cache::Cache;
+use self::logins::Logins;
 use self::steps::Steps;
 use super::compressed::uncompressed;
 use super::{LoadImages, PlatformChoice};
@@ -109,7 +111,7 @@ impl Engine {
     pub fn build_image(&self, request: &BuildImage, streams: BuildStreams) -> Result<ImageId> {
         let runtime = self.runtime()?;
         let place = Place::make(self.roots())?;
-        self.build_at(&place, &runtime, request, streams)
+        self.build_at(place, &runtime, request, streams)
     }
 
     /// Builds an image of what an archive holds, plain or compressed: the Dockerfile, and all that it copies. Blocks.
@@ -125,19 +127,17 @@ impl Engine {
         let runtime = self.runtime()?;
         let place = Place::make(self.roots())?;
         let request = place.unpack(request, archive)?;
-        self.build_at(&place, &runtime, &request, streams)
+        self.build_at(place, &runtime, &request, streams)
     }
 
     fn build_at(
         &self,
-        place: &Place,
+        mut place: Place,
         runtime: &Runtime,
         request: &BuildImage,
         streams: BuildStreams,
     ) -> Result<ImageId> {
-        if let Some(logins) = &request.logins {
-            fs::write(place.logins(), logins).map_err(Error::file("write", &place.logins()))?;
-        }
+        place.logins = request.logins.as_deref().map(Logins::hold).transpose()?;
         if !request.pull {
             bases(request).iter().try_for_each(|name| place.bring(runtime, name, request))?;
         }
@@ -192,6 +192,8 @@ struct Place {
     directory: PathBuf,
     steps: Steps,
     cache: Cache,
+    /// Of the request, if it has any.
+    logins: Option<Logins>,
     _locks: [FileLock; 2],
 }
 
@@ -212,7 +214,7 @@ impl Place {
         }
         let directory = tempfile::tempdir_in(parent).map_err(Error::file("create a directory in", parent))?.keep();
         let locks = [FileLock::exclusive(&directory.join("lock"))?, cache.share()?];
-        let place = Place { steps: Steps::of(roots, &directory), directory, cache, _locks: locks };
+        let place = Place { steps: Steps::of(roots, &directory), directory, cache, logins: None, _locks: locks };
         place.write_configuration()?;
         Ok(place)
     }
@@ -253,15 +255,10 @@ impl Place {
     fn buildah(&self) -> Command {
         let mut command = self.cache.buildah();
         command.arg("--registries-conf-dir").arg(self.directory.join("registries"));
-        if self.logins().exists() {
-            command.env("REGISTRY_AUTH_FILE", self.logins());
+        if let Some(logins) = &self.logins {
+            command.env("REGISTRY_AUTH_FILE", logins.path());
         }
         command
-    }
-
-    /// Where the credentials of the request are, if it has any.
-    fn logins(&self) -> PathBuf {
-        self.directory.join("auth.json")
     }
 
     /// Hands an image that is here to buildah.

@@ -1,0 +1,51 @@
+//! The credentials of a build, in a file without a name: they are on no disk, and end with this process, however that ends.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use nix::sys::memfd::{MFdFlags, memfd_create};
+
+use crate::error::{Error, Result};
+
+/// The file. No program inherits it, so that no step of a build can.
+pub(super) struct Logins {
+    file: File,
+    /// This process in /proc.
+    process: PathBuf,
+}
+
+impl Logins {
+    /// Holds `text` until it is dropped.
+    pub(super) fn hold(text: &str) -> Result<Self> {
+        let own = Path::new("/proc/self");
+        let make = || -> io::Result<Self> {
+            let mut file = File::from(memfd_create(c"skep-logins", MFdFlags::MFD_CLOEXEC)?);
+            file.write_all(text.as_bytes())?;
+            Ok(Self { file, process: fs::canonicalize(own)? })
+        };
+        make().map_err(Error::file("keep credentials in", own))
+    }
+
+    /// Where another program of this user reads it.
+    pub(super) fn path(&self) -> PathBuf {
+        self.process.join(format!("fd/{}", self.file.as_raw_fd()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::os::unix::fs::MetadataExt;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn another_program_reads_again_and_again_what_is_in_no_directory() {
+        let logins = Logins::hold("{}").unwrap();
+        assert_eq!(Command::new("cat").args([logins.path(), logins.path()]).output().unwrap().stdout, b"{}{}");
+        assert_eq!(fs::metadata(logins.path()).unwrap().nlink(), 0);
+    }
+}
