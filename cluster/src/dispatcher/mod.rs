@@ -4,6 +4,7 @@
 //! **A node gets and reports its own tasks only:** who calls is what the certificate says ([`Caller`]).
 
 pub(crate) mod assignments;
+mod copies;
 mod drains;
 mod entries;
 mod feeds;
@@ -424,6 +425,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         if !store.view().nodes().contains_key(&caller.node_id) {
             return Err(Status::not_found(crate::error::was_removed(&caller.node_id)));
         }
+        self.shared.refuse_copy(&caller).await?;
         let cluster_version = store.view().cluster().map_or(0, |cluster| cluster.meta.version);
         self.shared.sessions.count_since(&caller.node_id, cluster_version);
         if let Some(other) = self.shared.other_at(&request.data_path_addr, &caller.node_id) {

@@ -417,6 +417,12 @@ impl Sessions {
         self.with(|nodes| nodes.get(node).is_some_and(|entry| entry.sign.is_some() && !entry.is_silent(now, quiet)))
     }
 
+    /// Whether the node is in a session of which nothing says that it is over.
+    pub(super) fn goes_on(&self, node: &NodeId) -> bool {
+        let stays = |entry: &Entry| entry.session.is_some() && !entry.returns;
+        self.is_heard(node) && self.with(|nodes| nodes.get(node).is_some_and(stays))
+    }
+
     /// Whether the node is in session now.
     pub(super) fn is_present(&self, node: &NodeId) -> bool {
         self.with(|nodes| nodes.get(node).is_some_and(|e| e.session.is_some()))

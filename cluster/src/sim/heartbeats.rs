@@ -274,3 +274,30 @@ async fn a_dead_leader_is_not_waited_for_unless_it_has_said_that_it_returns() {
     assert_eq!(state_of_the_fallen(false).await, NodeState::Down);
     assert_eq!(state_of_the_fallen(true).await, NodeState::Unknown);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_of_a_machine_is_refused_and_a_node_that_has_moved_is_not() {
+    let (clock, stop) = (VirtualClock::new(), CancellationToken::new());
+    let store = Hampered::new(&clock, 1).await;
+    let dispatcher = dispatcher(&store, &stop);
+    let running = tokio::spawn({
+        let dispatcher = dispatcher.clone();
+        async move { dispatcher.run(async { None }).await }
+    });
+    let from = |addr: &str| {
+        let mut request = from_node(0, SessionRequest::default());
+        request.extensions_mut().get_mut::<Caller>().unwrap().addr = addr.parse().ok();
+        request
+    };
+    let original = dispatcher.session(from("192.0.2.1:1")).await.unwrap();
+    let copy = dispatcher.session(from("192.0.2.2:1")).await;
+    assert_eq!(copy.err().map(|status| status.code()), Some(Code::AlreadyExists));
+    let breaking = async {
+        clock.sleep(Duration::from_secs(1)).await;
+        drop(original);
+    };
+    let (moved, ()) = tokio::join!(dispatcher.session(from("192.0.2.3:1")), breaking);
+    assert!(moved.is_ok());
+    stop.cancel();
+    running.await.unwrap();
+}
