@@ -71,6 +71,11 @@ impl Timing {
         self.scale(1500)
     }
 
+    /// How long a task that is to stop waits for a node to lead nobody to it any more: that may be starting hundreds of others.
+    pub(crate) fn drained(self) -> Duration {
+        self.scale(20_000)
+    }
+
     /// A node that no leader has answered for this long stops the tasks of which there may be only one.
     pub(crate) fn single(self) -> Duration {
         self.scale(15_000)

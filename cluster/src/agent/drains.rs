@@ -13,10 +13,7 @@ use crate::model::TaskId;
 use crate::surroundings::Clock;
 use crate::wire::Lane;
 
-/// The managers are asked for so long at most, milliseconds before they are scaled: a node that hangs keeps no task from being
-/// stopped.
-pub(super) const ASKED_MS: u64 = 5000;
-/// What was sent before that is still under way: it waits in the queues of busy machines, and a datagram is not sent again.
+/// What was sent before every node has passed a task over is still under way: it waits in the queues of busy machines, and a datagram is not sent again.
 const UNDER_WAY: Duration = Duration::from_millis(100);
 /// How often a task's connections are counted.
 const COUNT: Duration = Duration::from_millis(50);

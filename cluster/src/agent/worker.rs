@@ -14,7 +14,7 @@ use super::AgentConfig;
 use super::assigned::{Assigned, OutOfSequence};
 use super::blobs::Blobs;
 use super::disk::Disk;
-use super::drains::{ASKED_MS, Drains};
+use super::drains::Drains;
 use super::lease::Lease;
 use super::network::{self, Carried, Set};
 use super::reporter::Reporter;
@@ -123,7 +123,7 @@ impl Worker {
             drains: Drains::new(
                 Some((config.managers.clone(), config.session.subscribe())),
                 config.drain,
-                config.timing.scale(ASKED_MS),
+                config.timing.drained() + config.timing.quiet(),
                 config.surroundings.clock.clone(),
             ),
             clock: config.surroundings.clock.clone(),

@@ -9,7 +9,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use futures::FutureExt;
 use futures::future::join_all;
+use tokio::sync::watch;
 
 use super::Shared;
 use super::tables::Table;
@@ -27,6 +29,8 @@ pub(super) struct Progress {
     told: u64,
     /// What it has yet to apply, in order: the version behind which a part begins, and the part's number.
     pending: VecDeque<(u64, u64)>,
+    /// It was waited for in vain, and has applied nothing since.
+    hangs: bool,
 }
 
 impl Progress {
@@ -49,6 +53,7 @@ impl Progress {
 
     /// It has applied this set, and all before.
     pub(super) fn applied(&mut self, part: u64) {
+        self.hangs = false;
         while self.pending.front().is_some_and(|(_, first)| *first <= part) {
             self.pending.pop_front();
         }
@@ -60,9 +65,25 @@ impl Progress {
     }
 }
 
+/// Whether a node comes to a `version` in time. A busy one takes seconds; one that hangs holds up the first task that is to stop,
+/// and none after that.
+async fn comes_to(progress: &watch::Sender<Progress>, version: u64, late: impl Future<Output = ()>) -> bool {
+    let mut seen = progress.subscribe();
+    let settled = async { seen.wait_for(|it| it.hangs || it.has_come_to(version)).await.is_ok() };
+    tokio::select! {
+        biased;
+        _ = settled => {}
+        () = late => {
+            // Of a node that owes nothing no word would come that ends this.
+            progress.send_modify(|progress| progress.hangs = !progress.pending.is_empty());
+        }
+    }
+    progress.borrow().has_come_to(version)
+}
+
 impl Shared {
     /// Returns when every node in session sends new connections past the task, which is known to the store to be stopping;
-    /// true if some node does not tell.
+    /// true if some node does not tell, or not in time.
     pub(super) async fn drained(&self, task: &Arc<Task>) -> bool {
         let version = self.store.view().version();
         let mut newest = self.tables.subscribe();
@@ -77,17 +98,19 @@ impl Shared {
             for node in tables.view().nodes_of_network(&network.network_id) {
                 let Some(session) = self.sessions.of(&node.id) else { continue };
                 unsure |= !session.progress.borrow().acknowledges;
-                waiting.push(async move {
-                    let mut progress = session.progress.subscribe();
+                let has_come = async move {
+                    let late = self.surroundings.clock.sleep(self.timing.drained()).map(|()| {
+                        tracing::warn!(node.id = %node.id, "tasks are stopped to which this node may still send clients");
+                    });
                     tokio::select! {
-                        come = progress.wait_for(|progress| progress.has_come_to(version)) => drop(come),
-                        () = session.ended.cancelled() => {}
+                        has_come = comes_to(&session.progress, version, late) => has_come,
+                        () = session.ended.cancelled() => true,
                     }
-                });
+                };
+                waiting.push(has_come);
             }
         }
-        join_all(waiting).await;
-        unsure
+        join_all(waiting).await.contains(&false) || unsure
     }
 }
 
@@ -112,6 +135,18 @@ mod tests {
         assert!(node.has_come_to(15) && !node.has_come_to(16));
         node.applied(4);
         assert!(node.has_come_to(18));
+    }
+
+    #[test]
+    fn a_node_that_hangs_is_waited_for_once_and_again_when_it_goes_on() {
+        let node = watch::Sender::new(Progress::new(true));
+        let at_once = |version| comes_to(&node, version, std::future::pending()).now_or_never();
+        node.send_modify(|node| (1..=2).for_each(|version| node.tell(version, Some(version))));
+        assert_eq!(at_once(1), None);
+        assert_eq!(comes_to(&node, 1, async {}).now_or_never(), Some(false));
+        assert_eq!(at_once(2), Some(false));
+        node.send_modify(|node| node.applied(1));
+        assert_eq!([at_once(1), at_once(2)], [Some(true), None]);
     }
 
     #[test]
