@@ -15,12 +15,12 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use redirects::{forget_left, forget_translated, over_udp};
 pub(crate) use redirects::{forget_overlooked, forget_untranslated};
-use skep_common::files::{Cache, FileError, load, remove_replaced};
+use skep_common::files::{Cache, FileError, FileLock, load, remove_replaced};
 
 use crate::diff::{self, Op};
 use crate::dns::records;
@@ -67,6 +67,8 @@ pub struct Net {
     pub(crate) applied: Arc<Mutex<Option<Applied>>>,
     pub(crate) cutter: Arc<Cutter>,
     pub(crate) vigil: Arc<Mutex<Vigil>>,
+    /// Held by the start whose turn it is. Says whether the one before has waited for the lock in vain.
+    joining: Arc<Mutex<bool>>,
     records: Arc<Cache<SandboxRecord>>,
     /// All of them, for as long as none is replaced.
     all_records: Arc<Cache<Vec<Arc<SandboxRecord>>>>,
@@ -98,6 +100,7 @@ impl Net {
             applied: Arc::default(),
             cutter: Arc::default(),
             vigil: Arc::default(),
+            joining: Arc::default(),
             records: Arc::default(),
             all_records: Arc::default(),
             record_names: Arc::default(),
@@ -221,9 +224,25 @@ impl Net {
         connected
     }
 
+    /// The lock, for which one start of this process waits at a time: an agent's changes of the balancers would wait behind
+    /// hundreds.
+    fn hold_for_joining(&self) -> Result<(FileLock, MutexGuard<'_, bool>)> {
+        let queue = || self.joining.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut place = queue();
+        if *place {
+            // Who waits in vain does so beside the others, not after them.
+            drop(place);
+            drop(self.paths.hold()?);
+            place = queue();
+        }
+        let lock = self.paths.hold();
+        *place = lock.is_err();
+        Ok((lock?, place))
+    }
+
     /// The part of it that one caller does at a time.
     fn connect_in_turn(&self, intent: &SandboxIntent) -> Result<Sandbox> {
-        let lock = self.paths.hold()?;
+        let lock = self.hold_for_joining()?;
         self.check_namespace_is_free(intent)?;
         let previous: Option<SandboxRecord> = load(&self.paths.sandbox(&intent.id))?;
         let was_alone = previous.as_ref().is_none_or(|record| record.alone);
@@ -656,5 +675,28 @@ fn leave_way_out(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) 
             seen.routes.retain(|other| other.destination != route.destination);
             seen.routes.insert(route.clone());
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn those_who_wait_to_join_are_in_nobodys_way() {
+        let directory = tempfile::tempdir().unwrap();
+        let net = Net::open(NetPaths::new(directory.path(), directory.path())).unwrap();
+        let (held, mut place) = net.hold_for_joining().unwrap();
+        std::thread::scope(|scope| {
+            let next = scope.spawn(|| *net.hold_for_joining().unwrap().1);
+            drop(held);
+            net.paths.give_way();
+            drop(net.paths.hold().unwrap());
+            assert!(!next.is_finished());
+            *place = true;
+            drop(place);
+            assert!(!next.join().unwrap(), "a lock that was stuck is free again");
+        });
     }
 }
