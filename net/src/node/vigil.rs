@@ -58,9 +58,12 @@ impl Vigil {
     pub(super) fn begin(&mut self, paths: &NetPaths, desired: &Plan) -> Round {
         let whole = std::mem::take(&mut self.whole);
         let Some((notices, _)) = &self.notices else { return Round::default() };
-        let Ok((shares, stirred)) = shares(paths, desired).and_then(|shares| Ok((shares, notices.take()?))) else {
-            *self = Self::default();
-            return Round::default();
+        let shares = shares(paths, desired).unwrap_or_default();
+        let Ok(stirred) = notices.take() else {
+            // This look has to count: where so much happens, another follows under the lock.
+            self.notices = None;
+            self.listen();
+            return Round { shares, ..Round::default() };
         };
         let is_calm = |number| !stirred.routing.contains(&Some(number)) && !stirred.rules.contains(&Some(number));
         let spared = shares.iter().filter(|(place, share)| is_calm(share.0) && whole.get(place) == Some(share));
