@@ -31,7 +31,7 @@ pub(crate) use vigil::Vigil;
 use crate::diff::{self, Op};
 use crate::error::{Error, Result};
 use crate::ids::{NetworkId, SandboxId};
-use crate::intent::{NodeIntent, OverlayIntent};
+use crate::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
 use crate::linux::Linux;
 use crate::model::{Layer, Place, Plan, Reach, Scope, Space};
 use crate::names::{BALANCER_PREFIX, INGRESS_SANDBOX, OVERLAY_PREFIX, sandbox_namespace, veth};
@@ -405,6 +405,25 @@ impl Net {
 
     pub(crate) fn vigil(&self) -> MutexGuard<'_, Vigil> {
         self.vigil.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Leads none of the mesh's clients to this node's own tasks, which are all about to be removed. For each that ends while it serves,
+    /// the host's rules would be planned whole.
+    ///
+    /// # Errors
+    /// As [`Net::apply_node`].
+    pub fn pass_over_own_tasks(&self) -> Result<()> {
+        let Some(mut intent) = self.applied().as_ref().map(|applied| applied.wanted().clone()) else { return Ok(()) };
+        let on_mesh = intent.networks.iter().filter(|it| it.ingress).flat_map(|mesh| intent.endpoints.on(&mesh.id));
+        let own =
+            on_mesh.filter(|it| it.serving && it.service.is_some() && it.node_address == intent.data_path_address);
+        let own: Vec<_> =
+            own.map(|it| OverlayEndpoint { serving: false, draining: true, ..OverlayEndpoint::clone(it) }).collect();
+        if own.is_empty() {
+            return Ok(());
+        }
+        intent.endpoints.extend(own);
+        self.apply_node(&intent).map(drop)
     }
 
     /// Removes the node's whole overlay data plane (`swarm leave`).

@@ -317,6 +317,19 @@ fn the_shim_of_a_drained_task_does_not_read_who_else_is_in_the_swarm() {
 }
 
 #[test]
+fn a_node_that_leaves_leads_the_clients_of_the_mesh_to_others() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let servers = super::serve(&tasks);
+        nodes[0].run(Net::pass_over_own_tasks).unwrap();
+        let answers = super::spread(4, || ask_patiently(None, nodes[0].address, 8080));
+        assert_eq!(answers, [("web2".to_owned(), 4)].into());
+        drop(servers);
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
 fn who_waits_has_his_turn_before_all_that_is_new_is_made() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
