@@ -42,6 +42,7 @@ pub use defaults::{drop_unheeded, insert_defaults};
 use edit::Edit;
 use image::Pinning;
 pub(crate) use request::{log_driver, log_driver_over};
+pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
 /// How often a made-up name may be taken.
 const NAMES_MAX: usize = 10;

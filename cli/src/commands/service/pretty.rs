@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use serde_json::{Value, json};
 use skep_common::duration;
 use skep_engine::docker;
 use skep_engine::docker::create::HealthConfig;
@@ -9,8 +10,9 @@ use skep_engine::docker::mount::{Driver, Mount};
 use skep_engine::docker::network::Network;
 use skep_engine::docker::service::{
     Amounts, ContainerSpec, Dependency, FileReference, KeptPort, Mode, PortConfig, Ratio, ResourceRequirements,
-    Schedule, Service, TaskSpec, UpdateConfig,
+    RestartPolicy, Schedule, Service, TaskSpec, UpdateConfig,
 };
+use skep_engine::services::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
 use crate::format::human;
 use crate::parse::placement::{preference_text, resource_texts};
@@ -29,6 +31,35 @@ pub(crate) fn page(service: &Service, networks: &[Network]) -> String {
 /// What a field says; nothing where it is missing.
 fn said(field: &Option<String>) -> &str {
     field.as_deref().unwrap_or_default()
+}
+
+/// A line for each of these that says something.
+fn lines(indent: &str, settings: &[(&str, Value)]) -> String {
+    let worded = settings.iter().map(|(title, value)| (title, in_words(value)));
+    let set = worded.filter(|(_, words)| !words.is_empty());
+    set.map(|(title, words)| format!("{indent}{title}:\t{words}\n")).collect::<Vec<_>>().concat()
+}
+
+/// A setting with its parts; nothing for what is missing, empty or off.
+fn in_words(value: &Value) -> String {
+    let part = |(name, inner): (&String, &Value)| match (name.as_str(), inner, in_words(inner)) {
+        ("Mode", Value::Number(mode), _) => Some(format!("Mode={:04o}", mode.as_u64()?)),
+        (_, _, words) if words.is_empty() && !inner.is_string() => None,
+        (_, Value::Array(_) | Value::Object(_), words) => Some(format!("{name}=[{words}]")),
+        (_, _, words) => Some(format!("{name}={words}")),
+    };
+    match value {
+        Value::Null | Value::Bool(false) => String::new(),
+        Value::Bool(true) | Value::Number(_) => value.to_string(),
+        Value::String(text) => text.clone(),
+        Value::Array(list) => list.iter().map(in_words).collect::<Vec<_>>().join(", "),
+        Value::Object(parts) => parts.iter().filter_map(part).collect::<Vec<_>>().join(" "),
+    }
+}
+
+/// A time in nanoseconds, unless it is the `default`.
+fn period(time: Option<i64>, default: Option<i64>) -> Value {
+    json!(time.filter(|time| Some(*time) != default).map(duration::display))
 }
 
 fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std::fmt::Result {
@@ -54,12 +85,16 @@ fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std
     if spec.volume_affinity == Some(true) {
         writeln!(text, " Volume Affinity:\ttrue")?;
     }
+    let moves = [("Rebalance", json!(spec.rebalance)), ("Rebalance Parallelism", json!(spec.rebalance_parallelism))];
+    text.push_str(&lines(" ", &moves));
+    restart_policy(text, task.restart_policy.as_ref())?;
     if !spec.mode.is_job() {
         update_config(text, "UpdateConfig", spec.update_config.as_ref(), "Update")?;
         update_config(text, "RollbackConfig", spec.rollback_config.as_ref(), "Rollback")?;
     }
     let own = task.container_spec.clone().unwrap_or_default();
     container(text, &own)?;
+    text.push_str(&surroundings(&own, task));
     confinement(text, &own)?;
     mounts(text, own.mounts.as_deref().unwrap_or_default())?;
     files(text, "Configs", own.configs.as_deref().unwrap_or_default())?;
@@ -187,6 +222,19 @@ fn placement(text: &mut String, task: &TaskSpec) -> std::fmt::Result {
     }
 }
 
+fn restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> std::fmt::Result {
+    let Some(policy) = policy else { return Ok(()) };
+    let settings = [
+        ("Condition", json!(policy.condition.as_deref().filter(|word| *word != "any"))),
+        ("Delay", period(policy.delay, Some(RESTART_DELAY_DEFAULT_NS))),
+        ("Max delay", period(policy.max_delay, None)),
+        ("Max attempts", json!(policy.max_attempts.filter(|attempts| *attempts > 0))),
+        ("Window", period(policy.window, Some(0))),
+    ];
+    let set = lines(" ", &settings);
+    if set.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{set}") }
+}
+
 fn update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, what: &str) -> std::fmt::Result {
     let or = |word: Option<&str>, default: &str| word.unwrap_or(default).to_owned();
     let action = or(config.and_then(|config| config.failure_action.as_deref()), "pause");
@@ -238,6 +286,32 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
         }
     }
     Ok(())
+}
+
+/// What docker's page does not say of a container.
+fn surroundings(spec: &ContainerSpec, task: &TaskSpec) -> String {
+    let mut privileges = spec.privileges.clone().unwrap_or_default();
+    if let Some(seccomp) = &mut privileges.seccomp {
+        // It fills pages.
+        seccomp.profile = None;
+    }
+    let settings = [
+        ("Groups", json!(spec.groups)),
+        ("Labels", json!(spec.labels)),
+        ("Hostname", json!(spec.hostname)),
+        ("Extra hosts", json!(spec.hosts)),
+        ("DNS config", json!(spec.dns_config)),
+        ("Terminal", json!(spec.tty)),
+        ("Open stdin", json!(spec.open_stdin)),
+        ("Read only", json!(spec.read_only)),
+        ("Stop drain", period(task.stop_drain, None)),
+        ("Stop signal", json!(spec.stop_signal)),
+        ("Stop grace period", period(spec.stop_grace_period, Some(GRACE_DEFAULT_NS))),
+        ("OOM score adj", json!(spec.oom_score_adj)),
+        ("Privileges", json!(privileges)),
+        ("Security options", json!(spec.security_opt)),
+    ];
+    lines(" ", &settings)
 }
 
 /// What the container may do that others may not, and the other way round.
@@ -311,6 +385,9 @@ fn health_check(text: &mut String, check: Option<&HealthConfig>) -> std::fmt::Re
         time(check.start_period),
         time(check.timeout),
     )?;
+    if check.start_interval.is_some() {
+        writeln!(text, "  StartInterval =\t{}", time(check.start_interval))?;
+    }
     let Some(test) = &check.test else { return Ok(()) };
     writeln!(text, "  Tests:")?;
     test.iter().try_for_each(|word| writeln!(text, "\t Test = {word}"))
@@ -324,6 +401,14 @@ fn files(text: &mut String, title: &str, files: &[FileReference]) -> std::fmt::R
         let target = file.file.as_ref().map_or("", |target| said(&target.name));
         let source = file.config_name.as_deref().or(file.secret_name.as_deref()).unwrap_or_default();
         writeln!(text, " Target:\t{target}\n  Source:\t{source}")?;
+        let own = file.file.clone().unwrap_or_default();
+        let settings = [
+            ("UID", json!(own.uid.as_deref().filter(|id| *id != "0"))),
+            ("GID", json!(own.gid.as_deref().filter(|id| *id != "0"))),
+            ("Mode", json!(own.mode.filter(|mode| *mode != 0o444).map(|mode| format!("{mode:04o}")))),
+            ("On change", json!(file.on_change)),
+        ];
+        text.push_str(&lines("  ", &settings));
     }
     Ok(())
 }
@@ -341,6 +426,13 @@ fn mounts(text: &mut String, mounts: &[Mount]) -> std::fmt::Result {
             mount.read_only.unwrap_or_default(),
             mount.kind
         )?;
+        let options = [
+            json!(mount.bind_options),
+            json!(mount.volume_options),
+            json!(mount.image_options),
+            json!(mount.tmpfs_options),
+        ];
+        text.push_str(&lines("  ", &options.map(|options| ("Options", options))));
     }
     Ok(())
 }
@@ -371,7 +463,13 @@ fn resources(text: &mut String, requirements: &ResourceRequirements) -> std::fmt
         Ok(())
     };
     part(text, "Reservations", requirements.reservations.as_ref())?;
-    part(text, "Limits", requirements.limits.as_ref())
+    part(text, "Limits", requirements.limits.as_ref())?;
+    let size = |bytes: i64| if bytes < 0 { "unlimited".to_owned() } else { human::binary_size(bytes as f64) };
+    let swap = [
+        ("Memory swap", json!(requirements.swap_bytes.map(size))),
+        ("Swappiness", json!(requirements.memory_swappiness)),
+    ];
+    text.write_str(&lines(" ", &swap))
 }
 
 fn attached(text: &mut String, task: &TaskSpec, networks: &[Network]) -> std::fmt::Result {
@@ -381,7 +479,12 @@ fn attached(text: &mut String, task: &TaskSpec, networks: &[Network]) -> std::fm
         network.map_or_else(|| target.to_owned(), |network| network.name.clone())
     };
     let names: Vec<String> = attached.iter().map(|network| name(said(&network.target))).collect();
-    writeln!(text, "Networks: {}", names.join(" "))
+    writeln!(text, "Networks: {}", names.join(" "))?;
+    for (name, it) in names.iter().zip(attached) {
+        let options = json!({"Aliases": it.aliases, "DriverOpts": it.driver_opts, "Address": it.virtual_address});
+        text.push_str(&lines(" ", &[(name.as_str(), options)]));
+    }
+    Ok(())
 }
 
 fn ports(text: &mut String, ports: &[PortConfig]) -> std::fmt::Result {
@@ -400,6 +503,9 @@ fn ports(text: &mut String, ports: &[PortConfig]) -> std::fmt::Result {
         if let Some(address) = &port.host_ip {
             writeln!(text, "  HostIP = {address}")?;
         }
+        if let Some(source) = &port.source {
+            writeln!(text, "  Source = {source}")?;
+        }
     }
     Ok(())
 }
@@ -407,7 +513,57 @@ fn ports(text: &mut String, ports: &[PortConfig]) -> std::fmt::Result {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use clap::Args;
+
     use super::*;
+    use crate::args::{Command, service, usage};
+    use crate::commands::service::spec;
+
+    fn page_with(flags: &str) -> Option<String> {
+        let line = format!("skep service create {flags} bb");
+        let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
+        let Command::Service(service::Command::Create(args)) = usage::parse(&words).ok()?.command? else { return None };
+        let mut service = Service { spec: spec::from_flags(&args).ok()?, ..Service::default() };
+        service.endpoint.ports = service.spec.endpoint_spec.clone()?.ports;
+        Some(page(&service, &[]))
+    }
+
+    #[test]
+    fn every_flag_of_create_shows() {
+        for flag in service::Create::augment_args(clap::Command::new("create")).get_arguments() {
+            let Some(name) = flag.get_long() else { continue };
+            let two = |value: &str| ["7", "8"].map(|digit| value.replace('#', digit));
+            let values = match name {
+                // No settings of their own, or for Windows.
+                "detach" | "quiet" | "no-resolve-image" | "with-registry-auth" | "env-file" => continue,
+                "credential-spec" | "isolation" => continue,
+                "mode" => ["global", "replicated"].map(str::to_owned),
+                "max-concurrent" => two("# --mode=replicated-job"),
+                "schedule" => two("# --mode=cron"),
+                "history" | "overlap" | "time-zone" => two("# --mode=cron --schedule=@daily"),
+                "update-max-failure-ratio" | "rollback-max-failure-ratio" => two("0.#"),
+                "container-label" | "label" | "env" | "log-opt" | "generic-resource" => two("a=#"),
+                "sysctl" => two("net.a=#"),
+                "after" => two("a#=started"),
+                "device" => two("/dev/#"),
+                "dns" => two("10.0.0.#"),
+                "host" => two("a:10.0.0.#"),
+                "mount" => two("type=tmpfs,target=/t,tmpfs-size=#"),
+                "network" => two("name=a,alias=b#"),
+                "secret" | "config" => two("source=a,uid=#"),
+                "placement-pref" => two("spread=node.labels.#"),
+                "ulimit" => two("nofile=#"),
+                _ if flag.is_require_equals_set() || !flag.get_action().takes_values() => {
+                    ["true", "false"].map(str::to_owned)
+                }
+                _ if flag.get_value_names().is_some_and(|names| names[0].as_str() == "duration") => two("#s"),
+                _ => two("#"),
+            };
+            let [one, other] = values.map(|value| page_with(&format!("--{name}={value}")));
+            assert!(one.is_some() && other.is_some(), "--{name} takes other values");
+            assert_ne!(one, other, "--{name}");
+        }
+    }
 
     #[test]
     fn nodes_without_a_published_port_are_shown() {
