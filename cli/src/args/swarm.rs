@@ -87,12 +87,12 @@ pub(crate) struct Init {
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(long)]
     pub autolock: bool,
-    /// Availability of the node ("active", "pause", "drain")
-    #[arg(long, value_name = "string", default_value = "active")]
-    pub availability: String,
-    /// Validity period for node certificates (ns|us|ms|s|m|h)
-    #[arg(long, value_name = "duration", default_value = "2160h0m0s", value_parser = duration::parse_positive_nanoseconds)]
-    pub cert_expiry: i64,
+    /// Availability of the node ("active", "pause", "drain") (default active)
+    #[arg(long, value_name = "string")]
+    pub availability: Option<String>,
+    /// Validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub cert_expiry: Option<i64>,
     /// Address or interface to use for data path traffic (format: <ip|interface>)
     #[arg(long, value_name = "string")]
     pub data_path_addr: Option<String>,
@@ -105,9 +105,9 @@ pub(crate) struct Init {
     /// default address pool subnet mask length
     #[arg(long, value_name = "uint32", default_value_t = 24)]
     pub default_addr_pool_mask_length: u32,
-    /// Dispatcher heartbeat period (ns|us|ms|s|m|h)
-    #[arg(long, value_name = "duration", default_value = "5s", value_parser = duration::parse_positive_nanoseconds)]
-    pub dispatcher_heartbeat: i64,
+    /// Dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub dispatcher_heartbeat: Option<i64>,
     /// Specifications of one or more certificate signing endpoints
     #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::external_ca)]
     pub external_ca: Vec<ExternalCa>,
@@ -117,15 +117,15 @@ pub(crate) struct Init {
     /// Listen address (format: <ip|interface>[:port])
     #[arg(long, value_name = "node-addr", default_value = "0.0.0.0:2377")]
     pub listen_addr: String,
-    /// Number of additional Raft snapshots to retain
-    #[arg(long, value_name = "uint64", default_value_t = 0)]
-    pub max_snapshots: u64,
-    /// Number of log entries between Raft snapshots
-    #[arg(long, value_name = "uint64", default_value_t = 10000)]
-    pub snapshot_interval: u64,
-    /// Task history retention limit
-    #[arg(long, value_name = "int", default_value_t = 5)]
-    pub task_history_limit: i64,
+    /// Number of additional Raft snapshots to retain (default 0)
+    #[arg(long, value_name = "uint64")]
+    pub max_snapshots: Option<u64>,
+    /// Number of log entries between Raft snapshots (default 10000)
+    #[arg(long, value_name = "uint64")]
+    pub snapshot_interval: Option<u64>,
+    /// Task history retention limit (default 5)
+    #[arg(long, value_name = "int")]
+    pub task_history_limit: Option<i64>,
     /// What holds for all tasks.
     #[command(flatten)]
     pub tasks: TaskFlags,

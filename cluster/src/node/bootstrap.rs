@@ -27,6 +27,17 @@ const DEFAULT_POOL: &str = "10.0.0.0/8";
 const DEFAULT_SUBNET_SIZE: u32 = 24;
 pub(super) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 10_000;
 
+/// Refuses settings that no swarm can have.
+///
+/// # Errors
+/// What of them cannot be.
+pub(super) fn check_settings(request: &InitRequest) -> Result<(), NodeError> {
+    let Some(spec) = &request.spec else { return Ok(()) };
+    check_heartbeat(spec.dispatcher_heartbeat_ns).map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
+    let refused = |reason| NodeError::refused(ErrorKind::BadArgument, reason);
+    spec.external_cas.iter().try_for_each(ca::check_authority).map_err(refused)
+}
+
 /// Cluster, first node and ingress network.
 ///
 /// # Errors
@@ -45,8 +56,7 @@ pub(super) fn first_objects(
             format!("data path port {port} is not between 1024 and 49151"),
         ));
     }
-    let spec = request.spec.clone().unwrap_or_default();
-    check_heartbeat(spec.dispatcher_heartbeat_ns).map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
+    check_settings(&request)?;
     let pools = check_pools(&request.default_address_pool)?;
     let subnet_size = if request.subnet_size == 0 { DEFAULT_SUBNET_SIZE } else { request.subnet_size };
     if !(8..=29).contains(&subnet_size) {
@@ -55,9 +65,7 @@ pub(super) fn first_objects(
             format!("subnet size {subnet_size} is not between 8 and 29"),
         ));
     }
-    let refused = |reason| NodeError::refused(ErrorKind::BadArgument, reason);
-    spec.external_cas.iter().try_for_each(ca::check_authority).map_err(refused)?;
-    let mut spec = complete(spec);
+    let mut spec = complete(request.spec.clone().unwrap_or_default());
     ca::name_roots(&mut spec, &authority);
     let unlock_key = if spec.autolock { ca::UnlockKey::generate().to_string() } else { String::new() };
     let cluster = Cluster {

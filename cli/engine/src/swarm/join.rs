@@ -7,7 +7,7 @@ use skep_cluster::wire::address_towards;
 
 use super::addresses::{self, InterfaceAddress};
 use super::start::{Agent, AgentProgram};
-use super::{Role, root, settings};
+use super::{PlacementStrategy, Role, SwarmChange, root, settings};
 use crate::ErrorKind;
 use crate::docker::{refuse_all, swarm as docker};
 use crate::engine::Engine;
@@ -19,6 +19,9 @@ const ALREADY: &str = "This node is already part of a swarm. Use \"skep swarm le
 
 /// What docker's client asks for when its user has named no address.
 const LISTEN_DEFAULT: &str = "0.0.0.0:2377";
+
+/// What it asks for when its user has named no length of subnets.
+const SUBNET_SIZE_DEFAULT: u32 = 24;
 
 /// Life of a node's certificate where the request names none, nanoseconds: 90 days.
 const CERTIFICATE_NS: i64 = 7_776_000_000_000_000;
@@ -63,7 +66,7 @@ fn availability_at_first(text: &str) -> Result<NodeAvailability> {
 
 impl Engine {
     /// Founds a swarm with this node as its only manager; with `force_new_cluster` goes on alone with the state of the
-    /// one it is in.
+    /// one it is in, of whose settings those change that the request names.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, and what the agent says.
@@ -86,6 +89,7 @@ impl Engine {
                          \"swarm ca --rotate\"";
             return Err(Error::new(ErrorKind::NotSupported, words));
         }
+        let change = self.is_in_swarm().then(|| changed_settings(request)).transpose()?;
         let interfaces = addresses::interfaces()?;
         let [listen_addr, advertise_addr, data_path_addr] = match self.is_in_swarm() {
             true => changed_addresses(request, &interfaces)?,
@@ -115,7 +119,18 @@ impl Engine {
             force_new_cluster: request.force_new_cluster,
             restore: None,
         };
-        self.found(request, program).await
+        let founded = self.found(request, program).await?;
+        if let Some(change) = change.filter(|change| *change != SwarmChange::default()) {
+            let swarm = self.swarm().await?;
+            // A new leader may be writing to the swarm's object itself.
+            if swarm.change(change.clone()).await.is_err() {
+                swarm.change(change).await.map_err(|error| {
+                    let words = "this node is now the only manager, but the settings are left to \"skep swarm update\"";
+                    Error::new(error.kind(), format!("{words}: {error}"))
+                })?;
+            }
+        }
+        Ok(founded)
     }
 
     /// Joins a swarm; returns the role that the token gives.
@@ -185,6 +200,32 @@ impl Engine {
 /// What the user has said, if anything.
 pub(super) fn given(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
+}
+
+/// What a manager that goes on alone changes of its swarm's settings, beside the lock. To docker's clients a period of 0 is none.
+fn changed_settings(request: &docker::InitRequest) -> Result<SwarmChange> {
+    let kept = "the swarm keeps what it was founded with";
+    let fixed = [
+        ("--availability", !request.availability.is_empty(), "use \"skep node update\" afterwards"),
+        ("--data-path-port", request.data_path_port != 0, kept),
+        ("--default-addr-pool", request.default_addr_pool.as_ref().is_some_and(|pools| !pools.is_empty()), kept),
+        ("--default-addr-pool-mask-length", ![0, SUBNET_SIZE_DEFAULT].contains(&request.subnet_size), kept),
+    ];
+    if let Some((flag, _, why)) = fixed.into_iter().find(|(_, is_given, _)| *is_given) {
+        return Err(Error::bad_argument(format!("{flag} cannot be combined with --force-new-cluster: {why}")));
+    }
+    let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, task_defaults, .. } = &request.spec;
+    Ok(SwarmChange {
+        node_cert_expiry_ns: ca_config.node_cert_expiry.filter(|time| *time != 0),
+        dispatcher_heartbeat_ns: dispatcher.heartbeat_period.filter(|time| *time != 0),
+        task_history_limit: orchestration.task_history_retention_limit,
+        max_snapshots: raft.keep_old_snapshots,
+        snapshot_interval: raft.snapshot_interval.filter(|entries| *entries != 0),
+        placement_strategy: orchestration.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
+        autolock: None,
+        external_cas: ca_config.external_cas.clone().filter(|authorities| !authorities.is_empty()),
+        log_driver: task_defaults.log_driver.clone(),
+    })
 }
 
 fn cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
@@ -272,6 +313,25 @@ mod tests {
         let found = find_managers(&named).await.unwrap_or_default();
         let found: Vec<String> = found.iter().map(SocketAddr::to_string).collect();
         assert_eq!(found, ["10.0.0.1:2377", "127.0.0.1:99", "[fd00::1]:2377", "[::1]:99"]);
+    }
+
+    #[test]
+    fn who_goes_on_alone_changes_the_settings_that_are_named_or_is_refused() {
+        let changed = |json: &str| {
+            let request: docker::InitRequest = serde_json::from_str(json).map_err(|error| error.to_string())?;
+            changed_settings(&request).map_err(|error| error.to_string())
+        };
+        assert_eq!(changed(include_str!("../../tests/fixtures/request-swarm-init.json")), Ok(SwarmChange::default()));
+        let limit = SwarmChange { task_history_limit: Some(5), ..SwarmChange::default() };
+        assert_eq!(changed(r#"{"Spec": {"Orchestration": {"TaskHistoryRetentionLimit": 5}}}"#), Ok(limit));
+        for (json, flag) in [
+            (r#"{"Availability": "drain"}"#, "--availability "),
+            (r#"{"DataPathPort": 5000}"#, "--data-path-port "),
+            (r#"{"DefaultAddrPool": ["10.0.0.0/9"]}"#, "--default-addr-pool "),
+            (r#"{"SubnetSize": 26}"#, "--default-addr-pool-mask-length "),
+        ] {
+            assert!(changed(json).is_err_and(|words| words.starts_with(flag)), "{json}");
+        }
     }
 
     #[test]

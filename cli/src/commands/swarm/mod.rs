@@ -43,18 +43,18 @@ pub(super) fn agent_program(node: &Node) -> Result<AgentProgram> {
 fn init(node: &Node, args: &Init) -> Result<i32> {
     let spec = SwarmSpec {
         orchestration: Orchestration {
-            task_history_retention_limit: Some(args.task_history_limit),
+            task_history_retention_limit: args.task_history_limit,
             placement_strategy: args.tasks.placement_strategy.clone(),
         },
         task_defaults: TaskDefaults { log_driver: log_driver(&args.tasks) },
         raft: Raft {
-            snapshot_interval: Some(args.snapshot_interval),
-            keep_old_snapshots: Some(args.max_snapshots),
+            snapshot_interval: args.snapshot_interval,
+            keep_old_snapshots: args.max_snapshots,
             ..Raft::default()
         },
-        dispatcher: Dispatcher { heartbeat_period: Some(args.dispatcher_heartbeat) },
+        dispatcher: Dispatcher { heartbeat_period: args.dispatcher_heartbeat },
         ca_config: CaConfig {
-            node_cert_expiry: Some(args.cert_expiry),
+            node_cert_expiry: args.cert_expiry,
             external_cas: ca::given(&args.external_ca),
             ..CaConfig::default()
         },
@@ -68,7 +68,7 @@ fn init(node: &Node, args: &Init) -> Result<i32> {
         force_new_cluster: args.force_new_cluster,
         spec,
         auto_lock_managers: args.autolock,
-        availability: args.availability.clone(),
+        availability: args.availability.clone().unwrap_or_default(),
         default_addr_pool: Some(args.default_addr_pool.iter().map(ToString::to_string).collect()),
         subnet_size: args.default_addr_pool_mask_length,
         advertised: args.advertised.request().map_err(|error| anyhow!(error))?,

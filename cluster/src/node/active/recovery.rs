@@ -30,6 +30,8 @@ impl Active {
                 "--force-new-cluster is for a manager, which has the swarm's state; this node is a worker: run it on a manager",
             ));
         }
+        // The caller sets them afterwards, when it is too late to refuse.
+        bootstrap::check_settings(request)?;
         let addresses = self.addresses_asked_for(request)?;
         {
             // Where this fails, the manager of before is started again by whoever looks after it.
