@@ -11,6 +11,7 @@ mod rank;
 mod reasons;
 mod rebalance;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -84,8 +85,9 @@ impl Brain for Scheduler {
             let service = view.services().get(&first.service_id).map(AsRef::as_ref);
             let (bound, mut free): (Vec<&Task>, Vec<&Task>) =
                 tasks.into_iter().partition(|task| bound_to(view, service, task).is_some());
+            let moving = OnceCell::new();
             for task in bound {
-                let other = round.other_with_balancers(service, task, &filter);
+                let other = round.other_with_balancers(service, task, &filter, &moving);
                 let node = other.as_ref().map(NodeId::as_str).or_else(|| bound_to(view, service, task));
                 round.confirm(task, node, &filter);
             }
@@ -186,15 +188,24 @@ impl<'a> Round<'a> {
     }
 
     /// Where a task goes that is to stay on a node for want of addresses, if it does not fit there or keeps failing: a node that is
-    /// on its networks already needs none either.
-    fn other_with_balancers(&self, service: Option<&Service>, task: &Task, filter: &Filter) -> Option<NodeId> {
+    /// on its networks already needs none either. The service's slots that are `moving` are sought once for all its tasks.
+    fn other_with_balancers(
+        &self,
+        service: Option<&Service>,
+        task: &Task,
+        filter: &Filter,
+        moving: &OnceCell<BTreeSet<u64>>,
+    ) -> Option<NodeId> {
         let home = self.nodes.get(&task.preferred_node).filter(|_| task.node_id.is_empty())?;
         let is_faulty = |info: &NodeInfo| info.is_faulty(&task.service_id, task.spec_version);
         if service?.volume_node(task.slot).is_some() || filter.refuse(home).is_none() && !is_faulty(home) {
             return None;
         }
-        let mut all = self.demands.view.tasks_of_service(&task.service_id);
-        if all.any(|it| it.slot == task.slot && it.is_wanted() && it.is_leaving()) {
+        let moving = moving.get_or_init(|| {
+            let all = self.demands.view.tasks_of_service(&task.service_id);
+            all.filter(|it| it.is_wanted() && it.is_leaving()).map(|it| it.slot).collect()
+        });
+        if moving.contains(&task.slot) {
             // A move is to that node or to none.
             return None;
         }
