@@ -7,7 +7,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use skep_common::files::load;
 use socket2::{Socket, Type};
 use tokio::net::{TcpStream, UdpSocket as Datagrams};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::descriptors::have_descriptors;
 use crate::error::{Error, Result};
@@ -30,6 +31,8 @@ use crate::{doors, held, ports};
 
 /// How long a client of a port of UDP is remembered that gets no answer.
 const SILENCE: Duration = Duration::from_secs(90);
+/// How long datagrams go to where the container was: a file is read to find it, which is too much for each of them.
+const TRUST: Duration = Duration::from_secs(1);
 /// What is waited for where the kernel has no more descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The longest datagram.
@@ -82,7 +85,10 @@ pub fn lead(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStrea
         for (port, door) in doors {
             match door {
                 Door::Stream(listener) => attended.spawn(pass_streams(listener, target(port))),
-                Door::Datagram(socket) => attended.spawn(pass_datagrams(socket, target(port))),
+                Door::Datagram(socket) => {
+                    let target = target(port);
+                    attended.spawn(pass_datagrams(socket, move || target.address()))
+                }
             };
         }
         writeln!(starter).ok();
@@ -169,20 +175,32 @@ async fn pass_stream(mut client: TcpStream, target: Target) -> io::Result<()> {
 }
 
 /// Each client has a socket of its own towards the container, by which the answers are known to be his.
-async fn pass_datagrams(socket: UdpSocket, target: Target) -> io::Result<()> {
+async fn pass_datagrams(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
     let socket = Arc::new(Datagrams::from_std(socket)?);
     let mut ways: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
     let mut answers = JoinSet::new();
+    let (mut place, mut looked) = (None, Instant::now());
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
         tokio::select! {
             received = socket.recv_from(&mut buffer) => {
                 // What the kernel says here is about a datagram that was sent before.
                 let Ok((length, client)) = received else { continue };
+                let mut found = None;
+                if !ways.contains_key(&client) || looked.elapsed() >= TRUST {
+                    (found, looked) = (find().ok(), Instant::now());
+                }
+                // Closed ports, which have no address, keep who is there.
+                if found.is_some() && found != place {
+                    place = found;
+                    ways.clear();
+                    answers.shutdown().await;
+                }
                 let way = match ways.get(&client) {
                     Some(way) => Arc::clone(way),
                     None => {
-                        let Ok(way) = way_to(&target).await else { continue };
+                        let Some(address) = found else { continue };
+                        let Ok(way) = way_to(address).await else { continue };
                         answers.spawn(pass_answers(Arc::clone(&way), Arc::clone(&socket), client));
                         ways.insert(client, Arc::clone(&way));
                         way
@@ -195,9 +213,10 @@ async fn pass_datagrams(socket: UdpSocket, target: Target) -> io::Result<()> {
     }
 }
 
-async fn way_to(target: &Target) -> io::Result<Arc<Datagrams>> {
-    let way = Datagrams::bind("0.0.0.0:0").await?;
-    way.connect(target.address()?).await?;
+async fn way_to(address: SocketAddr) -> io::Result<Arc<Datagrams>> {
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let way = Datagrams::bind((any, 0)).await?;
+    way.connect(address).await?;
     Ok(Arc::new(way))
 }
 
@@ -208,4 +227,38 @@ async fn pass_answers(way: Arc<Datagrams>, socket: Arc<Datagrams>, client: Socke
         socket.send_to(&buffer[..length], client).await.ok();
     }
     client
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn datagrams_follow_a_container_to_its_next_address_of_either_family() {
+        let door = UdpSocket::bind("127.0.0.1:0").unwrap();
+        door.set_nonblocking(true).unwrap();
+        let client = Datagrams::bind("127.0.0.1:0").await.unwrap();
+        client.connect(door.local_addr().unwrap()).await.unwrap();
+        let first = Datagrams::bind("127.0.0.1:0").await.unwrap();
+        // Not every machine has IPv6.
+        let next = Datagrams::bind("[::1]:0").await.or(Datagrams::bind("127.0.0.1:0").await).unwrap();
+        let (moves, place) = tokio::sync::watch::channel(first.local_addr().unwrap());
+        let mut passing = JoinSet::new();
+        passing.spawn(pass_datagrams(door, move || Ok(*place.borrow())));
+        for server in [&first, &next] {
+            moves.send(server.local_addr().unwrap()).unwrap();
+            tokio::time::pause();
+            tokio::time::advance(TRUST).await;
+            tokio::time::resume();
+            let exchange = async {
+                let mut octets = [0; 8];
+                client.send(b"ask").await.unwrap();
+                let (_, way) = server.recv_from(&mut octets).await.unwrap();
+                server.send_to(b"answer", way).await.unwrap();
+                client.recv(&mut octets).await.unwrap()
+            };
+            assert_eq!(tokio::time::timeout(SILENCE / 3, exchange).await.unwrap(), 6);
+        }
+    }
 }
