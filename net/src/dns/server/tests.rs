@@ -1,0 +1,294 @@
+//! The server, asked over real sockets.
+
+use super::super::records::{self, RecordFile};
+use super::super::stream::OUTGOING_MAX;
+use super::*;
+use crate::held::tests::sockets;
+use hickory_proto::op::Query;
+use hickory_proto::rr::{Name, RecordType};
+use nix::poll::{PollFd, PollFlags, poll};
+use std::io::{Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+struct Running {
+    address: SocketAddr,
+    is_stopped: Arc<AtomicBool>,
+    thread: Option<std::thread::JoinHandle<()>>,
+    _directory: tempfile::TempDir,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        self.thread.take().unwrap().join().unwrap();
+    }
+}
+
+fn start(upstream: Upstream) -> Running {
+    start_with(upstream, Instant::now)
+}
+
+fn start_with(upstream: Upstream, clock: impl Fn() -> Instant + Send + 'static) -> Running {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("n.json");
+    let mut file = RecordFile::new("app");
+    (0..200).for_each(|last| file.add("tasks.web", Ipv4Addr::new(10, 0, 2, last)));
+    file.add("web", Ipv4Addr::new(10, 0, 1, 2));
+    (0..2).for_each(|last| file.add("two", Ipv4Addr::new(10, 0, 2, last)));
+    file.add("example.com", Ipv4Addr::new(10, 0, 1, 2));
+    records::store(&path, &file).unwrap();
+    let (listener, udp) = sockets();
+    let address = listener.local_addr().unwrap();
+    let mut server =
+        Server::new(Config { record_files: vec![path], links: BTreeMap::new(), upstream }, udp, listener).unwrap();
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    let stop = is_stopped.clone();
+    let thread = std::thread::spawn(move || {
+        while !stop.load(Ordering::Relaxed) {
+            let mut fds = [PollFd::new(server.as_fd(), PollFlags::POLLIN)];
+            poll(&mut fds, 20_u16).unwrap();
+            server.run(clock());
+        }
+    });
+    Running { address, is_stopped, thread: Some(thread), _directory: directory }
+}
+
+fn question(name: &str) -> Vec<u8> {
+    question_for(name, RecordType::A)
+}
+
+fn question_for(name: &str, kind: RecordType) -> Vec<u8> {
+    let mut message = Message::query();
+    message.metadata.id = 4242;
+    message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
+    message.to_vec().unwrap()
+}
+
+fn ask_udp(to: SocketAddr, name: &str) -> Message {
+    ask_udp_for(to, name, RecordType::A)
+}
+
+fn ask_udp_for(to: SocketAddr, name: &str, kind: RecordType) -> Message {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    socket.send_to(&question_for(name, kind), to).unwrap();
+    let mut buffer = [0; 4096];
+    let length = socket.recv(&mut buffer).unwrap();
+    Message::from_vec(&buffer[..length]).unwrap()
+}
+
+fn ask_tcp(to: SocketAddr, name: &str) -> Message {
+    let mut stream = TcpStream::connect(to).unwrap();
+    let bytes = question(name);
+    let mut framed = u16::try_from(bytes.len()).unwrap().to_be_bytes().to_vec();
+    framed.extend(bytes);
+    // In two pieces: a message may come in any number of segments.
+    stream.write_all(&framed[..5]).unwrap();
+    stream.flush().unwrap();
+    stream.write_all(&framed[5..]).unwrap();
+    let mut length = [0; 2];
+    stream.read_exact(&mut length).unwrap();
+    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
+    stream.read_exact(&mut answer).unwrap();
+    Message::from_vec(&answer).unwrap()
+}
+
+#[test]
+fn answers_over_udp_and_what_does_not_fit_over_tcp() {
+    let server = start(Upstream::None);
+    assert_eq!(ask_udp(server.address, "web.").answers.len(), 1);
+    assert!(ask_udp(server.address, "tasks.web.").metadata.truncation);
+    assert_eq!(ask_tcp(server.address, "tasks.web.").answers.len(), 200);
+}
+
+#[test]
+fn ten_thousand_questions_are_all_answered_however_many_come_at_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("n.json");
+    let mut file = RecordFile::new("app");
+    file.add("web", Ipv4Addr::new(10, 0, 1, 2));
+    records::store(&path, &file).unwrap();
+    let (listener, udp) = sockets();
+    let address = listener.local_addr().unwrap();
+    let config = Config { record_files: vec![path], links: BTreeMap::new(), upstream: Upstream::None };
+    let mut server = Server::new(config, udp, listener).unwrap();
+    let client = UdpSocket::bind("127.0.0.1:0").unwrap();
+    client.connect(address).unwrap();
+    client.set_nonblocking(true).unwrap();
+    // The answers may come all at once, too.
+    socket::setsockopt(&client, sockopt::RcvBufForce, &WAITING).ok();
+    let (question, mut buffer) = (question("web."), [0; 512]);
+    // Less than the kernel holds back (netdev_max_backlog) while it has no time to pass them on.
+    for burst in 0..20 {
+        for _ in 0..500 {
+            client.send(&question).unwrap();
+        }
+        let mut answers = 0;
+        while answers < 500 {
+            let mut either = [server.as_fd(), client.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            assert!(poll(&mut either, 60_000_u16).unwrap() > 0, "{answers} answers in burst {burst}");
+            server.run(Instant::now());
+            while client.recv(&mut buffer).is_ok() {
+                answers += 1;
+            }
+        }
+    }
+}
+
+/// Asks over TCP as fast as it can, and takes no answers for as long as it can ask.
+#[test]
+fn a_client_that_takes_no_answers_is_not_answered_without_end() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("n.json");
+    let mut file = RecordFile::new("app");
+    (0..200).for_each(|last| file.add("tasks.web", Ipv4Addr::new(10, 0, 2, last)));
+    records::store(&path, &file).unwrap();
+    let (listener, udp) = sockets();
+    // Small, so that little of it waits in the kernel.
+    socket2::SockRef::from(&listener).set_recv_buffer_size(64 << 10).unwrap();
+    socket2::SockRef::from(&listener).set_send_buffer_size(64 << 10).unwrap();
+    let address = listener.local_addr().unwrap();
+    let config = Config { record_files: vec![path], links: BTreeMap::new(), upstream: Upstream::None };
+    let mut server = Server::new(config, udp, listener).unwrap();
+    let mut client = TcpStream::connect(address).unwrap();
+    socket2::SockRef::from(&client).set_recv_buffer_size(64 << 10).unwrap();
+    socket2::SockRef::from(&client).set_send_buffer_size(64 << 10).unwrap();
+    client.set_nonblocking(true).unwrap();
+    let bytes = question("tasks.web.");
+    let framed = [u16::try_from(bytes.len()).unwrap().to_be_bytes().to_vec(), bytes].concat();
+    // No time passes, in which it would be hung up on.
+    let now = Instant::now();
+    let (mut asked, mut refused) = (0, 0);
+    while refused < 200 {
+        match client.write(&framed[asked % framed.len()..]) {
+            Ok(sent) => (asked, refused) = (asked + sent, 0),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => refused += 1,
+            Err(error) => panic!("{error}"),
+        }
+        server.run(now);
+        let held = server.clients.values().map(|client| client.stream.held()).max().unwrap_or_default();
+        assert!(held < (OUTGOING_MAX + 3 * 65_536), "{held} octets wait after {asked} octets of questions");
+    }
+    // It comes back to its senses, and has missed nothing.
+    let (mut answers, mut buffer) = (0, [0; 65_536]);
+    let wanted = asked / framed.len();
+    let length = usize::from(ask_length(&server, &framed[2..])) + 2;
+    while answers / length < wanted {
+        match client.read(&mut buffer) {
+            Ok(count) => {
+                assert!(count > 0, "hung up on after {answers} octets of answers");
+                answers += count;
+            }
+            Err(error) => assert_eq!(error.kind(), io::ErrorKind::WouldBlock),
+        }
+        server.run(now);
+    }
+}
+
+/// The length of the answer to a question over TCP.
+fn ask_length(server: &Server, question: &[u8]) -> u16 {
+    match answer::answer(question, &server.zones, 0, Transport::Tcp) {
+        Outcome::Reply(bytes) => u16::try_from(bytes.len()).unwrap(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_client_that_asks_and_says_no_more_is_answered() {
+    let other = start(Upstream::None);
+    let server = start(Upstream::Servers(vec![other.address]));
+    let mut stream = TcpStream::connect(server.address).unwrap();
+    for name in ["web.other.", "web."] {
+        let bytes = question(name);
+        stream.write_all(&u16::try_from(bytes.len()).unwrap().to_be_bytes()).unwrap();
+        stream.write_all(&bytes).unwrap();
+    }
+    stream.shutdown(std::net::Shutdown::Write).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let mut answers = Vec::new();
+    stream.read_to_end(&mut answers).unwrap();
+    let first = usize::from(u16::from_be_bytes([answers[0], answers[1]])) + 2;
+    let second = usize::from(u16::from_be_bytes([answers[first], answers[first + 1]])) + 2;
+    assert_eq!(answers.len(), first + second);
+}
+
+#[test]
+fn other_questions_take_no_turn_of_a_name() {
+    let server = start(Upstream::None);
+    let first = |_| {
+        ask_udp(server.address, "web.");
+        ask_udp(server.address, "two.").answers[0].data.clone()
+    };
+    let [one, other, again] = [0; 3].map(first);
+    assert!(one != other && one == again);
+}
+
+#[test]
+fn nothing_is_forwarded_from_internal_networks() {
+    let server = start(Upstream::None);
+    assert_eq!(ask_udp(server.address, "example.org.").metadata.response_code, ResponseCode::NXDomain);
+}
+
+#[test]
+fn unknown_names_are_forwarded_by_udp_and_tcp() {
+    // The other server is one of ours, that knows the name; the first in the list does not answer at all.
+    let other = start(Upstream::None);
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let servers = vec![silent.local_addr().unwrap(), other.address];
+    let directory = start(Upstream::Servers(servers));
+    // `web.other` is unknown here, since no network has that name; the other answers NXDOMAIN, not SERVFAIL.
+    let answer = ask_udp(directory.address, "web.other.");
+    assert_eq!((answer.metadata.id, answer.metadata.response_code), (4242, ResponseCode::NXDomain));
+    let answer = ask_tcp(directory.address, "web.other.");
+    assert_eq!((answer.metadata.id, answer.metadata.response_code), (4242, ResponseCode::NXDomain));
+}
+
+#[test]
+fn one_that_cannot_help_is_not_the_last_to_be_asked() {
+    let refusing = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let other = start(Upstream::None);
+    let server = start(Upstream::Servers(vec![refusing.local_addr().unwrap(), other.address]));
+    let refuser = std::thread::spawn(move || {
+        let mut buffer = [0; 512];
+        let (length, from) = refusing.recv_from(&mut buffer).unwrap();
+        (buffer[2], buffer[3]) = (0x81, 5);
+        refusing.send_to(&buffer[..length], from).unwrap();
+    });
+    assert_eq!(ask_udp(server.address, "example.org.").metadata.response_code, ResponseCode::NXDomain);
+    refuser.join().unwrap();
+}
+
+#[test]
+fn of_a_domain_that_is_an_alias_others_are_asked_the_rest() {
+    // No error, no such name, refused: only the first says more than we know.
+    for (code, is_passed_on) in [(0, true), (3, false), (5, false)] {
+        let other = UdpSocket::bind("127.0.0.1:0").unwrap();
+        // It has all the time that it needs.
+        let now = Instant::now();
+        let server = start_with(Upstream::Servers(vec![other.local_addr().unwrap()]), move || now);
+        let answering = std::thread::spawn(move || {
+            let mut buffer = [0; 512];
+            let (length, from) = other.recv_from(&mut buffer).unwrap();
+            // With the mark of an authority, which ours never sets.
+            (buffer[2], buffer[3]) = (0x85, code);
+            other.send_to(&buffer[..length], from).unwrap();
+        });
+        let answer = ask_udp_for(server.address, "example.com.", RecordType::MX);
+        assert_eq!((answer.metadata.id, answer.metadata.response_code), (4242, ResponseCode::NoError), "{code}");
+        assert_eq!(answer.metadata.authoritative, is_passed_on, "{code}");
+        answering.join().unwrap();
+    }
+    let nobody = start(Upstream::None);
+    let answer = ask_udp_for(nobody.address, "example.com.", RecordType::MX);
+    assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
+}
+
+#[test]
+fn servers_that_are_down_lead_to_servfail() {
+    let without = start(Upstream::ResolvConf("/dev/null".into()));
+    assert_eq!(ask_udp(without.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
+    let server = start(Upstream::Servers(vec!["127.0.0.1:1".parse().unwrap()]));
+    assert_eq!(ask_udp(server.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
+    assert_eq!(ask_tcp(server.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
+}
