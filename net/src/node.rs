@@ -407,23 +407,22 @@ impl Net {
         self.vigil.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leads none of the mesh's clients to this node's own tasks, which are all about to be removed. For each that ends while it serves,
-    /// the host's rules would be planned whole.
-    ///
-    /// # Errors
-    /// As [`Net::apply_node`].
-    pub fn pass_over_own_tasks(&self) -> Result<()> {
-        let Some(mut intent) = self.applied().as_ref().map(|applied| applied.wanted().clone()) else { return Ok(()) };
+    /// Leads none of the mesh's clients to this node's own tasks, which are all about to end. For each that ends while it serves,
+    /// the host's rules would be planned whole: that is all that it costs where this fails.
+    pub fn pass_over_own_tasks(&self) {
+        let Ok(Some(mut intent)) = self.wanted_last() else { return };
         let on_mesh = intent.networks.iter().filter(|it| it.ingress).flat_map(|mesh| intent.endpoints.on(&mesh.id));
         let own =
             on_mesh.filter(|it| it.serving && it.service.is_some() && it.node_address == intent.data_path_address);
         let own: Vec<_> =
             own.map(|it| OverlayEndpoint { serving: false, draining: true, ..OverlayEndpoint::clone(it) }).collect();
         if own.is_empty() {
-            return Ok(());
+            return;
         }
         intent.endpoints.extend(own);
-        self.apply_node(&intent).map(drop)
+        if let Err(failure) = self.apply_node(&intent) {
+            tracing::debug!(%failure, "the tasks leave the mesh one by one");
+        }
     }
 
     /// Removes the node's whole overlay data plane (`swarm leave`).

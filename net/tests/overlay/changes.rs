@@ -321,7 +321,7 @@ fn a_node_that_leaves_leads_the_clients_of_the_mesh_to_others() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let servers = super::serve(&tasks);
-        nodes[0].run(Net::pass_over_own_tasks).unwrap();
+        nodes[0].run(Net::pass_over_own_tasks);
         let answers = super::spread(4, || ask_patiently(None, nodes[0].address, 8080));
         assert_eq!(answers, [("web2".to_owned(), 4)].into());
         drop(servers);

@@ -68,6 +68,7 @@ impl Runtime {
     /// # Errors
     /// The containers cannot be listed.
     pub fn halt(&self) -> Result<()> {
+        self.net().pass_over_own_tasks();
         let (ids, boot) = (self.ids()?, skep_common::procfs::boot_id());
         let states = ids.iter().filter_map(|id| self.state(id).ok().flatten());
         let mut shims: Vec<_> = states.filter(|state| state.boot_id == boot).filter_map(|state| state.shim).collect();

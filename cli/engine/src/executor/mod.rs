@@ -487,9 +487,7 @@ impl Executor for NodeExecutor {
         blocking(move || {
             let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
             *left = true;
-            if let Err(error) = machine.runtime.net().pass_over_own_tasks() {
-                tracing::debug!(%error, "the tasks leave the mesh one by one");
-            }
+            machine.runtime.net().pass_over_own_tasks();
             // One that cannot be removed keeps neither the others nor the networks.
             let containers = machine.runtime.labelled(TASK_LABEL).map_err(of_runtime)?;
             let mut removed = Vec::with_capacity(containers.len());
