@@ -20,9 +20,6 @@ const ALREADY: &str = "This node is already part of a swarm. Use \"skep swarm le
 /// What docker's client asks for when its user has named no address.
 const LISTEN_DEFAULT: &str = "0.0.0.0:2377";
 
-/// What it asks for when its user has named no length of subnets.
-const SUBNET_SIZE_DEFAULT: u32 = 24;
-
 /// Life of a node's certificate where the request names none, nanoseconds: 90 days.
 const CERTIFICATE_NS: i64 = 7_776_000_000_000_000;
 
@@ -204,16 +201,6 @@ pub(super) fn given(text: &str) -> Option<&str> {
 
 /// What a manager that goes on alone changes of its swarm's settings, beside the lock. To docker's clients a period of 0 is none.
 fn changed_settings(request: &docker::InitRequest) -> Result<SwarmChange> {
-    let kept = "the swarm keeps what it was founded with";
-    let fixed = [
-        ("--availability", !request.availability.is_empty(), "use \"skep node update\" afterwards"),
-        ("--data-path-port", request.data_path_port != 0, kept),
-        ("--default-addr-pool", request.default_addr_pool.as_ref().is_some_and(|pools| !pools.is_empty()), kept),
-        ("--default-addr-pool-mask-length", ![0, SUBNET_SIZE_DEFAULT].contains(&request.subnet_size), kept),
-    ];
-    if let Some((flag, _, why)) = fixed.into_iter().find(|(_, is_given, _)| *is_given) {
-        return Err(Error::bad_argument(format!("{flag} cannot be combined with --force-new-cluster: {why}")));
-    }
     let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, task_defaults, .. } = &request.spec;
     Ok(SwarmChange {
         node_cert_expiry_ns: ca_config.node_cert_expiry.filter(|time| *time != 0),
@@ -316,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_on_alone_changes_the_settings_that_are_named_or_is_refused() {
+    fn who_goes_on_alone_changes_the_settings_that_are_named() {
         let changed = |json: &str| {
             let request: docker::InitRequest = serde_json::from_str(json).map_err(|error| error.to_string())?;
             changed_settings(&request).map_err(|error| error.to_string())
@@ -324,14 +311,6 @@ mod tests {
         assert_eq!(changed(include_str!("../../tests/fixtures/request-swarm-init.json")), Ok(SwarmChange::default()));
         let limit = SwarmChange { task_history_limit: Some(5), ..SwarmChange::default() };
         assert_eq!(changed(r#"{"Spec": {"Orchestration": {"TaskHistoryRetentionLimit": 5}}}"#), Ok(limit));
-        for (json, flag) in [
-            (r#"{"Availability": "drain"}"#, "--availability "),
-            (r#"{"DataPathPort": 5000}"#, "--data-path-port "),
-            (r#"{"DefaultAddrPool": ["10.0.0.0/9"]}"#, "--default-addr-pool "),
-            (r#"{"SubnetSize": 26}"#, "--default-addr-pool-mask-length "),
-        ] {
-            assert!(changed(json).is_err_and(|words| words.starts_with(flag)), "{json}");
-        }
     }
 
     #[test]

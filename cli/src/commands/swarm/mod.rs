@@ -74,9 +74,24 @@ fn init(node: &Node, args: &Init) -> Result<i32> {
         advertised: args.advertised.request().map_err(|error| anyhow!(error))?,
         ..InitRequest::default()
     };
+    if args.force_new_cluster && node.engine().is_in_swarm() {
+        warn_of_unheeded(args);
+    }
     let program = agent_program(node)?;
     let founded = context::block_on(async { Ok(node.engine().swarm_init(&request, &program).await?) })?;
     say_founded(&founded)
+}
+
+/// They are not refused: who has lost the quorum may well repeat the command that founded the swarm.
+fn warn_of_unheeded(args: &Init) {
+    let flags = [
+        ("--availability", args.availability.is_some()),
+        ("--data-path-port", args.data_path_port.is_some()),
+        ("--default-addr-pool", !args.default_addr_pool.is_empty()),
+    ];
+    for (flag, _) in flags.into_iter().filter(|(_, is_given)| *is_given) {
+        eprintln!("WARNING: with --force-new-cluster, {flag} stays as it was");
+    }
 }
 
 fn log_driver(flags: &TaskFlags) -> Option<Driver> {
