@@ -18,8 +18,8 @@ use crate::sys;
 const ROUTING: [u32; 8] = [1, 5, 7, 8, 9, 11, 19, 24];
 /// `NFNLGRP_NFTABLES`
 const RULES: [u32; 1] = [7];
-/// Octets that may wait in the kernel: about what the start of fifty containers is worth.
-const ROOM: usize = 2 << 20;
+/// Octets that may wait in the kernel: about what the start of four hundred containers is worth.
+const ROOM: usize = 16 << 20;
 
 /// Of linux/net_namespace.h.
 const NETNSA_NSID: u16 = 1;
