@@ -131,7 +131,12 @@ pub fn none_of_services(lab: &Lab, count: usize) {
         words
     }))
     .ok();
-    wait_until(Duration::from_secs(60 + count as u64), "everything to be gone", || {
+    // Asking in each namespace would keep the processors from removing them.
+    wait_until(Duration::from_secs(60 + count as u64), "the tasks to be gone", || {
+        let left: Vec<usize> = lab.nodes.iter().map(connected).collect();
+        left.iter().all(|left| *left == 1).then_some(()).ok_or(format!("{left:?}"))
+    });
+    wait_until(Duration::from_secs(60), "everything to be gone", || {
         let differences: Vec<String> = told()
             .iter()
             .zip(&before)
@@ -139,6 +144,13 @@ pub fn none_of_services(lab: &Lab, count: usize) {
             .collect();
         differences.is_empty().then_some(()).ok_or(format!("{differences:#?}"))
     });
+}
+
+/// How many containers of the node have their networks.
+#[must_use]
+pub fn connected(node: &Node) -> usize {
+    let records = fs::read_dir(node.run_root.join(RECORDS[0])).into_iter().flatten().flatten();
+    records.filter(|record| !record.file_name().as_encoded_bytes().starts_with(b".")).count()
 }
 
 /// The names of the links in the node's own network namespace.

@@ -20,6 +20,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 const WATCHED: usize = 10;
 /// Services that are made and removed.
 const MANY: usize = 500;
+/// Tasks of a full node.
+const CROWD: usize = 250;
 /// Pages of the lab's nginx, and how it treats their connections.
 const PAGES: [(&str, &str); 3] = [
     ("", "a connection for each request"),
@@ -31,9 +33,50 @@ const PAGES: [(&str, &str); 3] = [
 pub(crate) fn measure(rounds: usize) -> Result<()> {
     requests()?;
     partitions(rounds)?;
-    let begun = Instant::now();
-    leaks::none_of_services(&Lab::new(NODES)?, MANY);
+    crowded()?;
+    let (begun, lab) = (Instant::now(), Lab::new(NODES)?);
+    leaks::none_of_services(&lab, MANY);
     println!("{MANY} services of three tasks have left nothing, after {:.0?}", begun.elapsed());
+    print_warnings(&lab)
+}
+
+/// A node with a task of each of many services is drained, while a client asks one service after the other.
+fn crowded() -> Result<()> {
+    let lab = Lab::new(NODES)?;
+    let (manager, drained) = (lab.node(1), lab.node(NODES.into()));
+    swarm::form(&lab, 1);
+    let ports: Vec<u16> = (8001..).take(CROWD).collect();
+    let words = |number: usize| format!("--name s{number} --replicas 3 -p {}:80 nginx", ports[number]);
+    make_services(&lab.nodes[..1], CROWD, words)?;
+    for (number, port) in ports.iter().enumerate() {
+        swarm::wait_running(manager, &format!("s{number}"), NODES.into());
+        swarm::wait_mesh(&lab, *port, "");
+    }
+    let (mut asked, begun) = (0, Instant::now());
+    let client: swarm::Client<'_> = Box::new(|node| {
+        asked += 1;
+        swarm::fetch(manager, node, ports[asked % CROWD], "/").map(drop)
+    });
+    let ((), failures) = swarm::under_load(&lab.nodes, vec![client], || {
+        manager.skep(&["node", "update", "--availability", "drain", &drained.name]).ok();
+        wait_until(LIMIT * 5, "the node to be empty", || match leaks::connected(drained) {
+            0 => Ok(()),
+            left => Err(format!("{left} are left")),
+        });
+    });
+    let failed = failures.len();
+    println!("a node of {CROWD} tasks is drained in {:.0?}: {failed} of {asked} requests failed", begun.elapsed());
+    failures.iter().take(3).for_each(|failure| println!("  {failure}"));
+    print_warnings(&lab)
+}
+
+/// Agents warn of tasks that they stop too soon, of shims that they kill, and of sessions that they lose.
+fn print_warnings(lab: &Lab) -> Result<()> {
+    let logs = lab.nodes.iter().map(|node| std::fs::read_to_string(node.root.join("agent.log")));
+    let logs = logs.collect::<Result<String, _>>()?;
+    let warnings: Vec<&str> = logs.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR ")).collect();
+    println!("  the agents have warned {} times", warnings.len());
+    warnings.iter().take(3).for_each(|warning| println!("  {warning}"));
     Ok(())
 }
 
