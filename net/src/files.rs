@@ -10,7 +10,7 @@
 //! RUN_ROOT/net/node.json         the node intent applied last; node.amended: the endpoints that have changed since
 //! RUN_ROOT/net/brief.json        the same without endpoints and services, for who needs no more
 //! RUN_ROOT/net/outcomes.json     what has become of each of the swarm's networks, for who waits for one
-//! RUN_ROOT/net/forwarding        there once forwarding was switched on for containers; -ipv6: that of IPv6
+//! RUN_ROOT/net/forwarding        there while forwarding is switched on for containers; -ipv6: that of IPv6
 //! RUN_ROOT/net/unguarded         there once the kernel has refused rules for bridges
 //! RUN_ROOT/net/warned            there once somebody was told of what keeps containers' traffic back
 //! RUN_ROOT/net/untimed           there once it has refused time-outs of single services
@@ -111,7 +111,7 @@ impl NetPaths {
         self.run_root.join("net/outcomes.json")
     }
 
-    /// There once forwarding was switched on for containers.
+    /// There while forwarding is switched on for containers. Names the settings by which links did so before, one a line.
     pub(crate) fn forwarding(&self, family: Family) -> PathBuf {
         self.run_root.join(match family {
             Family::Ipv4 => "net/forwarding",

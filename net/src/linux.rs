@@ -351,7 +351,8 @@ impl Linux {
             if *place == Place::Host && values.contains_key(setting) {
                 // Known before it is on: who finds it on later could not tell for whom.
                 let marker = self.paths.forwarding(family);
-                std::fs::write(&marker, []).map_err(FileError::context("write", marker))?;
+                std::fs::write(&marker, forwarding_links(family).join("\n"))
+                    .map_err(FileError::context("write", marker))?;
             }
         }
         if *place == Place::Host && values.contains_key(FORWARDING_IPV6) {
@@ -374,9 +375,11 @@ impl Linux {
     fn end_forwarding(&self, place: &Place, layer: Layer) {
         let (Place::Host, Layer::Packets(family)) = (place, layer) else { return };
         let marker = self.paths.forwarding(family);
-        if marker.exists()
-            && let Err(failure) = switch_forwarding_off(family).and_then(|()| std::fs::remove_file(&marker))
-        {
+        let Ok(of_owner) = std::fs::read_to_string(&marker) else { return };
+        let ended = switch_forwarding_off(family);
+        // A link may have gone since.
+        of_owner.lines().for_each(|setting| drop(sysctl::write(setting, "1")));
+        if let Err(failure) = ended.and_then(|()| std::fs::remove_file(&marker)) {
             tracing::warn!(%failure, "this machine may go on to forward");
         }
     }
@@ -399,6 +402,14 @@ impl Linux {
 pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
 /// The same for IPv6.
 pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
+
+/// The settings by which single links forward. That of the machine overwrites them.
+fn forwarding_links(family: Family) -> Vec<String> {
+    let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
+    let links = crate::observe::host_link_names().unwrap_or_default();
+    let settings = links.iter().map(|link| format!("net/{part}/conf/{link}/forwarding"));
+    settings.filter(|setting| sysctl::read(setting).is_ok_and(|value| value.trim() == "1")).collect()
+}
 
 /// With that of IPv4 the kernel would begin to follow redirects, whatever the machine's owner had set.
 fn switch_forwarding_off(family: Family) -> io::Result<()> {
