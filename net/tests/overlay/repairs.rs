@@ -46,6 +46,17 @@ fn applying_again_does_nothing_and_damage_is_repaired() {
     });
 }
 
+/// Changes a namespace until the kernel has no room left for telling who listens there.
+fn overrun_announcements(namespace: &Path) {
+    let noise = "for i in $(seq 3000); do echo link set lo mtu $((60000 + i)); done | ip -batch -";
+    let has_drops = |socket: &str| socket.split_whitespace().nth(8) != Some("0");
+    let is_overrun = |_| {
+        inside(namespace, "sh", &["-c", noise]);
+        inside(namespace, "cat", &["/proc/self/net/netlink"]).lines().skip(1).any(has_drops)
+    };
+    assert!((0..100).any(is_overrun), "nobody listens");
+}
+
 #[test]
 fn a_container_is_looked_at_when_something_has_changed_there() {
     on_a_host(|| {
@@ -76,15 +87,17 @@ fn a_container_is_looked_at_when_something_has_changed_there() {
         ] {
             assert_ne!(damage(place, words), 0, "{words}");
         }
-        // Of which the kernel announces nothing. Of each new link it does, seconds later, that its IPv6 address is no duplicate:
-        // a few looks may be for that.
-        assert!((0..20).any(|_| damage(own, "sysctl -w net.ipv4.fwmark_reflect=0") == 0), "it is never spared");
+        // Of each new link the kernel announces, seconds later, that its IPv6 address is no duplicate, which is worth a look.
+        let settled = "while ip -6 address show tentative | grep -q .; do sleep 0.1; done";
+        inside(own, "timeout", &["60", "sh", "-c", settled]);
+        // Of this it announces nothing.
+        let is_spared = || (0..20).any(|_| damage(own, "sysctl -w net.ipv4.fwmark_reflect=0") == 0);
+        assert!(is_spared());
         let findings = node.run(|net| net.examine(false)).unwrap();
         assert!(findings.iter().any(|finding| finding.problem.contains("fwmark_reflect")), "{findings:?}");
-        // More than the kernel keeps for anybody.
-        let noise = "for i in $(seq 3000); do echo link set lo mtu $((60000 + i)); done | ip -batch -";
-        inside(&node.path, "sh", &["-c", noise]);
+        overrun_announcements(&node.path);
         assert_eq!(repair(), 1);
+        assert!(is_spared(), "after announcements were lost");
         leave_quietly(&nodes);
     });
 }
