@@ -16,7 +16,7 @@
 //! RUN_ROOT/net/untimed           there once it has refused time-outs of single services
 //! RUN_ROOT/net/.lock             held over every change of sandboxes, node and kernel
 //! RUN_ROOT/net/.waiting          shared by those who wait for that lock
-//! RUN_ROOT/net/.leaving          held by the one container that may wait for it in order to leave its networks
+//! RUN_ROOT/net/.leaving          held by the one container that may wait for it in order to leave its networks; .joining: to join
 //! RUN_ROOT/net/uplink.json       the program that leads an ordinary user's containers out; .uplink: its lock
 //! RUN_ROOT/netns/<name>          bind-mounted network namespaces
 //! RUN_ROOT/dns/<network>.json    DNS records, read by the shims; <network>.amended: those that have changed since
@@ -41,6 +41,13 @@ use crate::model::Family;
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long who has much to do lets others go first: there may always be somebody.
 const COURTESY: Duration = Duration::from_secs(1);
+
+/// Containers come and go by the hundred, and queue by themselves: who changes the balancers waits for one of each queue, not for all.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Queue {
+    Joining,
+    Leaving,
+}
 
 /// The two roots below which everything of this crate is kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,8 +154,11 @@ impl NetPaths {
         self.run_root.join("net/.waiting")
     }
 
-    fn leaving(&self) -> PathBuf {
-        self.run_root.join("net/.leaving")
+    fn queue(&self, queue: Queue) -> PathBuf {
+        self.run_root.join(match queue {
+            Queue::Joining => "net/.joining",
+            Queue::Leaving => "net/.leaving",
+        })
     }
 
     /// Keeps others from changing sandboxes, node and kernel.
@@ -159,10 +169,9 @@ impl NetPaths {
         self.hold_within(PATIENCE)
     }
 
-    /// The same for a container that has ended. Those come by the hundred, and queue by themselves: who starts one or changes the
-    /// balancers waits for one of them, not for all.
-    pub(crate) fn hold_for_leaving(&self) -> Result<(FileLock, Option<FileLock>)> {
-        let queue = self.leaving();
+    /// The same after those who are in a queue already.
+    pub(crate) fn hold_after(&self, queue: Queue) -> Result<(FileLock, Option<FileLock>)> {
+        let queue = self.queue(queue);
         // The queue only orders: where it does not move, the lock itself names who is in the way.
         let place = FileLock::exclusive_within(&queue, PATIENCE / 2, is_stuck(&queue)).unwrap_or_default();
         let held = self.hold()?;
@@ -170,9 +179,9 @@ impl NetPaths {
         Ok((held, place))
     }
 
-    /// When one of those has last had its turn.
-    pub(crate) fn last_leaving(&self) -> Option<SystemTime> {
-        last_turn(&self.leaving())
+    /// When one of a queue has last had its turn.
+    pub(crate) fn last_turn_in(&self, queue: Queue) -> Option<SystemTime> {
+        last_turn(&self.queue(queue))
     }
 
     /// As [`Self::hold`], unless somebody does so now.
@@ -310,20 +319,20 @@ mod tests {
     }
 
     #[test]
-    fn those_who_wait_to_leave_are_in_nobodys_way() {
+    fn those_who_wait_in_a_queue_are_in_nobodys_way() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
-        let (held, place) = paths.hold_for_leaving().unwrap();
-        let queue = format!(":{} ", fs::metadata(paths.leaving()).unwrap().ino());
+        let (held, place) = paths.hold_after(Queue::Leaving).unwrap();
+        let queue = format!(":{} ", fs::metadata(paths.queue(Queue::Leaving)).unwrap().ino());
         std::thread::scope(|scope| {
-            let next = scope.spawn(|| drop(paths.hold_for_leaving().unwrap()));
+            let next = scope.spawn(|| drop(paths.hold_after(Queue::Leaving).unwrap()));
             let waits = |line: &str| line.contains("->") && line.contains(&queue);
             while !fs::read_to_string("/proc/locks").unwrap().lines().any(waits) && !next.is_finished() {
                 std::thread::yield_now();
             }
             drop(held);
-            let _lock = paths.hold().unwrap();
+            let _locks = paths.hold_after(Queue::Joining).unwrap();
             assert!(!next.is_finished());
             drop(place);
         });

@@ -15,17 +15,17 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use redirects::{forget_left, forget_translated, over_udp};
 pub(crate) use redirects::{forget_overlooked, forget_untranslated};
-use skep_common::files::{Cache, FileError, FileLock, load, remove_replaced};
+use skep_common::files::{Cache, FileError, load, remove_replaced};
 
 use crate::diff::{self, Op};
 use crate::dns::records;
 use crate::error::{Error, Result};
-use crate::files::{self, NetPaths};
+use crate::files::{self, NetPaths, Queue};
 use crate::ids::{NetworkId, SandboxId};
 use crate::intent::{NetworkRef, SandboxIntent};
 use crate::ipam::Pool;
@@ -67,8 +67,6 @@ pub struct Net {
     pub(crate) applied: Arc<Mutex<Option<Applied>>>,
     pub(crate) cutter: Arc<Cutter>,
     pub(crate) vigil: Arc<Mutex<Vigil>>,
-    /// Held by the start whose turn it is. Says whether the one before has waited for the lock in vain.
-    joining: Arc<Mutex<bool>>,
     records: Arc<Cache<SandboxRecord>>,
     /// All of them, for as long as none is replaced.
     all_records: Arc<Cache<Vec<Arc<SandboxRecord>>>>,
@@ -100,7 +98,6 @@ impl Net {
             applied: Arc::default(),
             cutter: Arc::default(),
             vigil: Arc::default(),
-            joining: Arc::default(),
             records: Arc::default(),
             all_records: Arc::default(),
             record_names: Arc::default(),
@@ -224,25 +221,9 @@ impl Net {
         connected
     }
 
-    /// The lock, for which one start of this process waits at a time: an agent's changes of the balancers would wait behind
-    /// hundreds.
-    fn hold_for_joining(&self) -> Result<(FileLock, MutexGuard<'_, bool>)> {
-        let queue = || self.joining.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut place = queue();
-        if *place {
-            // Who waits in vain does so beside the others, not after them.
-            drop(place);
-            drop(self.paths.hold()?);
-            place = queue();
-        }
-        let lock = self.paths.hold();
-        *place = lock.is_err();
-        Ok((lock?, place))
-    }
-
     /// The part of it that one caller does at a time.
     fn connect_in_turn(&self, intent: &SandboxIntent) -> Result<Sandbox> {
-        let lock = self.hold_for_joining()?;
+        let locks = self.paths.hold_after(Queue::Joining)?;
         self.check_namespace_is_free(intent)?;
         let previous: Option<SandboxRecord> = load(&self.paths.sandbox(&intent.id))?;
         let was_alone = previous.as_ref().is_none_or(|record| record.alone);
@@ -271,7 +252,7 @@ impl Net {
         match self.make(&state, &record, previous.as_ref(), &shared, &mut linux) {
             Ok(()) => {
                 self.write_local_names(&state, previous.iter().chain([&*record]))?;
-                drop(lock);
+                drop(locks);
                 firewalld::let_through(&plan::bridges_in_use(&state));
                 Ok(Sandbox::clone(&record.sandbox))
             }
@@ -316,11 +297,11 @@ impl Net {
     /// When the last container began to leave its networks, as long as this one has not left its own. While that changes, one that
     /// has ended may only be waiting for its turn.
     pub fn last_to_leave_before(&self, id: &SandboxId) -> Option<SystemTime> {
-        self.paths.last_leaving().filter(|_| self.paths.sandbox(id).exists())
+        self.paths.last_turn_in(Queue::Leaving).filter(|_| self.paths.sandbox(id).exists())
     }
 
     fn disconnect_now(&self, id: &SandboxId, record: &Path) -> Result<()> {
-        let _locks = self.paths.hold_for_leaving()?;
+        let _locks = self.paths.hold_after(Queue::Leaving)?;
         let own = match load::<SandboxRecord>(record)? {
             Some(own) if own.alone => return self.unmake_alone(id),
             Some(own) => Arc::new(own),
@@ -675,28 +656,5 @@ fn leave_way_out(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) 
             seen.routes.retain(|other| other.destination != route.destination);
             seen.routes.insert(route.clone());
         }
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn those_who_wait_to_join_are_in_nobodys_way() {
-        let directory = tempfile::tempdir().unwrap();
-        let net = Net::open(NetPaths::new(directory.path(), directory.path())).unwrap();
-        let (held, mut place) = net.hold_for_joining().unwrap();
-        std::thread::scope(|scope| {
-            let next = scope.spawn(|| *net.hold_for_joining().unwrap().1);
-            drop(held);
-            net.paths.give_way();
-            drop(net.paths.hold().unwrap());
-            assert!(!next.is_finished());
-            *place = true;
-            drop(place);
-            assert!(!next.join().unwrap(), "a lock that was stuck is free again");
-        });
     }
 }
