@@ -61,6 +61,7 @@ mod ports;
 mod probe;
 mod resolve;
 mod results;
+mod router;
 mod state;
 mod store;
 mod sys;

@@ -26,8 +26,8 @@ use crate::netlink::{NetlinkSocket, Protocol};
 use crate::netns;
 use crate::nft::conntrack::{self, Connection};
 use crate::nft::{Hook, Ruleset, change, table};
-use crate::sysctl::{self, Settings};
-use crate::{names, sys, xfrm};
+use crate::sysctl::Settings;
+use crate::{names, router, sys, xfrm};
 
 /// Octets for a thread that only closes.
 const CLOSING_STACK: usize = 64 << 10;
@@ -347,16 +347,10 @@ impl Linux {
     }
 
     fn set_sysctls(&mut self, place: &Place, values: &BTreeMap<String, String>) -> Result<()> {
-        for (setting, family) in [(FORWARDING, Family::Ipv4), (FORWARDING_IPV6, Family::Ipv6)] {
-            if *place == Place::Host && values.contains_key(setting) {
-                // Known before it is on: who finds it on later could not tell for whom.
-                let marker = self.paths.forwarding(family);
-                std::fs::write(&marker, forwarding_links(family).join("\n"))
-                    .map_err(FileError::context("write", marker))?;
+        for family in [Family::Ipv4, Family::Ipv6] {
+            if *place == Place::Host && values.contains_key(router::setting(family)) {
+                router::prepare(&self.paths, family)?;
             }
-        }
-        if *place == Place::Host && values.contains_key(FORWARDING_IPV6) {
-            keep_router_advertisements();
         }
         let write = |settings: &Settings, (name, value): (&String, &String)| match settings.write(name, value) {
             Err(failure) if failure.kind() == io::ErrorKind::NotFound && is_optional(name) => Ok(()),
@@ -373,14 +367,8 @@ impl Linux {
 
     /// A machine that forwards because of us does so no longer than our rules say for whom.
     fn end_forwarding(&self, place: &Place, layer: Layer) {
-        let (Place::Host, Layer::Packets(family)) = (place, layer) else { return };
-        let marker = self.paths.forwarding(family);
-        let Ok(of_owner) = std::fs::read_to_string(&marker) else { return };
-        let ended = switch_forwarding_off(family);
-        // A link may have gone since.
-        of_owner.lines().for_each(|setting| drop(sysctl::write(setting, "1")));
-        if let Err(failure) = ended.and_then(|()| std::fs::remove_file(&marker)) {
-            tracing::warn!(%failure, "this machine may go on to forward");
+        if let (Place::Host, Layer::Packets(family)) = (place, layer) {
+            router::end(&self.paths, family);
         }
     }
 
@@ -395,44 +383,6 @@ impl Linux {
         let missing = || io::Error::from_raw_os_error(nix::libc::EPROTONOSUPPORT);
         let result = family.ok_or_else(missing).and_then(|family| work(socket, family));
         result.map_err(|source| Error::Kernel { operation: operation(), place: place.to_string(), source })
-    }
-}
-
-/// The setting that makes a machine a router.
-pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
-/// The same for IPv6.
-pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
-
-/// The settings by which single links forward. That of the machine overwrites them.
-fn forwarding_links(family: Family) -> Vec<String> {
-    let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
-    let links = crate::observe::host_link_names().unwrap_or_default();
-    let settings = links.iter().map(|link| format!("net/{part}/conf/{link}/forwarding"));
-    settings.filter(|setting| sysctl::read(setting).is_ok_and(|value| value.trim() == "1")).collect()
-}
-
-/// With that of IPv4 the kernel would begin to follow redirects, whatever the machine's owner had set.
-fn switch_forwarding_off(family: Family) -> io::Result<()> {
-    const REDIRECTS: &str = "net/ipv4/conf/all/accept_redirects";
-    if family == Family::Ipv6 {
-        return sysctl::write(FORWARDING_IPV6, "0");
-    }
-    let follows = sysctl::read(REDIRECTS)?;
-    sysctl::write(FORWARDING, "0")?;
-    sysctl::write(REDIRECTS, follows.trim())
-}
-
-/// A machine that becomes a router listens to others no more, and would lose the default route that it has from one, unless
-/// its links are told to go on (`accept_ra`, see the kernel's ip-sysctl).
-fn keep_router_advertisements() {
-    let links = crate::observe::host_link_names().unwrap_or_default();
-    for link in links.iter().map(String::as_str).chain(["default"]) {
-        let setting = format!("net/ipv6/conf/{link}/accept_ra");
-        if sysctl::read(&setting).is_ok_and(|value| value.trim() == "1")
-            && let Err(failure) = sysctl::write(&setting, "2")
-        {
-            tracing::warn!(setting, %failure, "router advertisements will not be heard any more");
-        }
     }
 }
 

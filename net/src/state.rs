@@ -17,9 +17,9 @@ use crate::error::{Error, Result};
 use crate::files::NetPaths;
 use crate::ids::{NetworkId, SandboxId};
 use crate::intent::{NodeIntent, OverlayIntent, SandboxIntent, ServiceIntent};
-use crate::linux::{FORWARDING, FORWARDING_IPV6};
 use crate::model::{Family, Place};
 use crate::results::{Backend, Endpoint, Sandbox};
+use crate::router;
 use crate::store::NetworkDefinition;
 use crate::{ipv6, names, sysctl};
 
@@ -189,17 +189,16 @@ pub(crate) struct Kernel {
 
 impl Kernel {
     fn look(paths: &NetPaths, networks: &[NetworkDefinition]) -> Self {
-        let is = |path: &str, value: &[u8]| std::fs::read(path).is_ok_and(|text| text.starts_with(value));
-        let treatment = |family, calls, forwarding| Treatment {
-            filters_bridged: is(&format!("/proc/sys/net/bridge/{calls}"), b"1"),
-            forwards_for_us: paths.forwarding(family).exists() || is(&format!("/proc/sys/{forwarding}"), b"0"),
+        let treatment = |family, calls| Treatment {
+            filters_bridged: sysctl::read(&format!("net/bridge/{calls}")).is_ok_and(|value| value.trim() == "1"),
+            forwards_for_us: router::is_ours(paths, family),
         };
         let release = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
         Self {
-            ipv4: treatment(Family::Ipv4, "bridge-nf-call-iptables", FORWARDING),
+            ipv4: treatment(Family::Ipv4, "bridge-nf-call-iptables"),
             // The kernel finds a setting among those of all namespaces, one after the other.
             ipv6: match networks.iter().any(|network| network.ipv6.is_some()) {
-                true => treatment(Family::Ipv6, "bridge-nf-call-ip6tables", FORWARDING_IPV6),
+                true => treatment(Family::Ipv6, "bridge-nf-call-ip6tables"),
                 false => Treatment::default(),
             },
             has_ipv6: sysctl::has_ipv6(),

@@ -1,0 +1,87 @@
+//! A machine that forwards because of us: what it was before, and how it becomes that again.
+//!
+//! The plan says that forwarding is on, and cannot say that it is off: that is the owner's to decide. So a file says that it was we who
+//! switched it on. Invariant: that file is there before forwarding is on, and until it is off again.
+
+use std::{fs, io};
+
+use skep_common::files::FileError;
+
+use crate::error::Result;
+use crate::files::NetPaths;
+use crate::model::Family;
+use crate::observe::host_link_names;
+use crate::sysctl;
+
+/// The setting that makes a machine a router.
+pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
+/// The same for IPv6.
+pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
+
+/// That of a family.
+pub(crate) fn setting(family: Family) -> &'static str {
+    match family {
+        Family::Ipv4 => FORWARDING,
+        Family::Ipv6 => FORWARDING_IPV6,
+    }
+}
+
+/// Whether the machine forwards because of us, or would if it began now.
+pub(crate) fn is_ours(paths: &NetPaths, family: Family) -> bool {
+    paths.forwarding(family).exists() || sysctl::read(setting(family)).is_ok_and(|value| value.trim() == "0")
+}
+
+/// Comes before forwarding is switched on.
+pub(crate) fn prepare(paths: &NetPaths, family: Family) -> Result<()> {
+    let marker = paths.forwarding(family);
+    fs::write(&marker, forwarding_links(family).join("\n")).map_err(FileError::context("write", marker))?;
+    if family == Family::Ipv6 {
+        keep_router_advertisements();
+    }
+    Ok(())
+}
+
+/// Switches forwarding off, if it is on because of us.
+pub(crate) fn end(paths: &NetPaths, family: Family) {
+    let marker = paths.forwarding(family);
+    let Ok(of_owner) = fs::read_to_string(&marker) else { return };
+    let ended = switch_forwarding_off(family);
+    // A link may have gone since.
+    of_owner.lines().for_each(|setting| drop(sysctl::write(setting, "1")));
+    if let Err(failure) = ended.and_then(|()| fs::remove_file(&marker)) {
+        tracing::warn!(%failure, "this machine may go on to forward");
+    }
+}
+
+/// The settings by which single links forward. That of the machine overwrites them.
+fn forwarding_links(family: Family) -> Vec<String> {
+    let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
+    let links = host_link_names().unwrap_or_default();
+    let settings = links.iter().map(|link| format!("net/{part}/conf/{link}/forwarding"));
+    settings.filter(|setting| sysctl::read(setting).is_ok_and(|value| value.trim() == "1")).collect()
+}
+
+/// With that of IPv4 the kernel would begin to follow redirects, whatever the machine's owner had set.
+fn switch_forwarding_off(family: Family) -> io::Result<()> {
+    const REDIRECTS: &str = "net/ipv4/conf/all/accept_redirects";
+    if family == Family::Ipv6 {
+        return sysctl::write(FORWARDING_IPV6, "0");
+    }
+    let follows = sysctl::read(REDIRECTS)?;
+    sysctl::write(FORWARDING, "0")?;
+    sysctl::write(REDIRECTS, follows.trim())
+}
+
+/// A machine that becomes a router listens to others no more, and would lose the default route that it has from one, unless
+/// its links are told to go on (`accept_ra`, see the kernel's ip-sysctl).
+fn keep_router_advertisements() {
+    let links = host_link_names().unwrap_or_default();
+    for link in links.iter().map(String::as_str).chain(["default"]) {
+        let setting = format!("net/ipv6/conf/{link}/accept_ra");
+        if sysctl::read(&setting).is_ok_and(|value| value.trim() == "1")
+            && let Err(failure) = sysctl::write(&setting, "2")
+        {
+            tracing::warn!(setting, %failure, "router advertisements will not be heard any more");
+        }
+    }
+}
