@@ -204,11 +204,13 @@ fn a_kernel_without_rules_for_bridges_is_told_of() {
 
 #[test]
 fn who_is_kept_apart_is_so_over_ipv6_and_behind_a_tag() {
-    for (filters, icc) in [("0", false), ("1", false), ("1", true)] {
+    let cases = [("0", false), ("1", false), ("1", true)];
+    for ((filters, icc), has_ipv6) in cases.into_iter().flat_map(|case| [(case, false), (case, true)]) {
         on_a_host(move || {
             common::filter_bridged(filters);
             let machine = Machine::new();
-            let mut spec = NetworkSpec { name: "app".to_owned(), ..NetworkSpec::default() };
+            let ipv6 = has_ipv6.then(Ipv6Pool::default);
+            let mut spec = NetworkSpec { name: "app".to_owned(), ipv6, ..NetworkSpec::default() };
             spec.options.insert("com.docker.network.bridge.enable_icc".to_owned(), icc.to_string());
             machine.net.networks().create(&spec).unwrap();
             let [victim, thief] = [1, 2].map(|number| connect(&machine, number, &["app"]));
@@ -220,11 +222,16 @@ fn who_is_kept_apart_is_so_over_ipv6_and_behind_a_tag() {
             let count = format!("ether saddr {} ether daddr {} counter", own.mac, to.mac);
             let chain = format!("chain in {{ type filter hook postrouting priority 0; {count}; }}");
             common::run("nft", &[&format!("table bridge probe {{ {chain}; }}")]);
-            for head in [&[0x86_u8, 0xdd, 0x60, 0, 0, 0, 0, 0, 59, 1][..], &[0x81, 0, 0, 0, 8, 0, 0x45]] {
-                send_frame(&thief, &[&to.mac.0[..], &own.mac.0, head, &[2; 32]].concat());
+            let ends = [own, to].map(|leg| leg.ipv6.as_ref().map_or([2; 16], |ipv6| ipv6.address.addr().octets()));
+            // With nothing in it, so that nothing is answered.
+            let ipv6 = [&[0x86_u8, 0xdd, 0x60, 0, 0, 0, 0, 0, 59, 1][..], &ends.concat()].concat();
+            let (tag, ipv4) = ([0x81, 0, 0, 0], [&[8, 0, 0x45][..], &[2; 32]].concat());
+            for (tag, packet) in [(&[][..], &ipv6), (&tag, &ipv6), (&tag, &ipv4)] {
+                send_frame(&thief, &[&to.mac.0[..], &own.mac.0, tag, packet].concat());
             }
             let passed = common::run("nft", &["list table bridge probe"]);
-            assert!(passed.contains(if icc { "packets 2 " } else { "packets 0 " }), "{filters}: {passed}");
+            let expected = if icc { "packets 3 " } else { "packets 0 " };
+            assert!(passed.contains(expected), "{filters}, {has_ipv6}: {passed}");
         });
     }
 }

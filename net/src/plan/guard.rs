@@ -28,6 +28,8 @@ const OWN_IPV6: &str = "own-ipv6";
 const SENDERS: &str = "senders";
 /// The chain of each port's network.
 const NETWORKS: &str = "networks";
+/// The ports on networks with IPv6 whose containers are kept apart by rules.
+const APART: &str = "apart";
 /// What somebody has on one of the networks.
 const MACS: &str = "macs";
 const ADDRESSES: &str = "addresses";
@@ -94,17 +96,18 @@ fn legs(state: &State, network: &NetworkId) -> Vec<Resident> {
 fn on_host(state: &State) -> Option<Firewall> {
     let mut residents = Vec::new();
     let mut networks = Map::new(NETWORKS, &[Key::Link], Data::Verdict);
-    let mut chains = Vec::new();
+    let (mut chains, mut apart) = (Vec::new(), Vec::new());
     for network in state.bridged() {
         let chain = format!("on-{}", bridge_name(network));
+        let unseen = past_the_rules(state, network);
         let here = legs(state, &network.id).into_iter().chain(mesh_entry(state, network)).chain(host(network));
         for resident in here {
-            let lead = |port| (ruleset::link_key(port), Value::Verdict(Verdict::Goto(chain.clone())));
-            networks.elements.extend(resident.port.as_deref().map(lead));
+            let port = resident.port.as_deref().map(ruleset::link_key);
+            apart.extend(port.clone().filter(|_| unseen.is_some() && network.ipv6.is_some()));
+            networks.elements.extend(port.map(|port| (port, Value::Verdict(Verdict::Goto(chain.clone())))));
             residents.push(resident);
         }
-        let rules = past_the_rules(state, network).into_iter().chain(others_on_bridge(network));
-        chains.push(Chain::plain(chain, rules.collect()));
+        chains.push(Chain::plain(chain, unseen.into_iter().chain(others_on_bridge(network)).collect()));
     }
     if residents.is_empty() {
         return None;
@@ -121,7 +124,12 @@ fn on_host(state: &State) -> Option<Firewall> {
         ),
     ]);
     let by_port = vec![ruleset::load_port(), E::VerdictMap { map: NETWORKS.to_owned() }];
-    chains.push(guarding(None, &by_port));
+    // What is from its sender's own IPv6 address does not get to its network's chain.
+    let tagged = (!apart.is_empty()).then(|| {
+        maps.push(set(APART, &[Key::Link], apart.into_iter()));
+        rule([claims::unusual(true), vec![ruleset::load_port(), E::InSet { set: APART.to_owned() }]])
+    });
+    chains.push(guarding(None, tagged, &by_port));
     Some(Firewall::new(Ruleset { layer: Layer::Frames, maps, chains }))
 }
 
@@ -181,7 +189,7 @@ fn on_overlay(state: &State, network: &OverlayIntent) -> Firewall {
     let has_port = network.lb_address.is_some() && !network.ingress;
     let balancer = has_port.then(|| names::veth("balancer", network.id.as_str()));
     let to_others = vec![E::Verdict(Verdict::Goto(OTHERS.to_owned()))];
-    let mut chains = vec![Chain::plain(OTHERS.to_owned(), others), guarding(balancer, &to_others)];
+    let mut chains = vec![Chain::plain(OTHERS.to_owned(), others), guarding(balancer, None, &to_others)];
     chains.extend(network.encrypted.then(seal));
     Firewall::new(Ruleset { layer: Layer::Frames, maps: own(&legs(state, &network.id)), chains })
 }
@@ -218,8 +226,9 @@ fn load_sender() -> Rule {
     vec![ruleset::load_port(), Claim::Mac.load(4)]
 }
 
-/// Lets through what is from whom it says, and has the rest looked at. What a network's balancer sends is from anybody.
-fn guarding(balancer: Option<String>, look: &Rule) -> Chain {
+/// Lets through what is from whom it says, unless it is `forbidden`, and has the rest looked at. What a network's balancer sends is from
+/// anybody.
+fn guarding(balancer: Option<String>, forbidden: Option<Rule>, look: &Rule) -> Chain {
     let accept_own = |is_made: Rule, claim: Claim| {
         let own = if claim.family() == Some(Family::Ipv6) { OWN_IPV6 } else { OWN };
         rule([is_made, load_sender(), vec![claim.load(6), E::InSet { set: own.to_owned() }], ruleset::accept()])
@@ -228,7 +237,7 @@ fn guarding(balancer: Option<String>, look: &Rule) -> Chain {
     let mut rules = vec![rule([ruleset::incoming_link_begins(names::VETH_PREFIX, false), ruleset::accept()])];
     rules.extend(balancer.map(|port| rule([ruleset::incoming_link(&port, true), ruleset::accept()])));
     rules.push(accept_own(claims::plain_ipv4(), Claim::Ipv4));
-    rules.extend(claims::hidden().map(|hidden| rule([hidden, ruleset::discard()])));
+    rules.extend(claims::hidden().chain(forbidden).map(|frame| rule([frame, ruleset::discard()])));
     rules.extend([Claim::Arp, Claim::Advertisement].map(is_own));
     // Whoever it is from: it speaks for another.
     rules.push(rule([Claim::Advertisement.is_made(), look.clone()]));
