@@ -37,10 +37,11 @@ impl Shared {
     fn in_session_elsewhere(&self, caller: &Caller) -> Option<String> {
         let view = self.store.view();
         let node = view.nodes().get(&caller.node_id)?;
-        let from = node.shown_address(caller.addr?.ip().to_canonical());
+        let ip = caller.addr?.ip().to_canonical();
+        let from = node.shown_address(ip);
         let member = node.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
         let is_known =
             node.status.addr.parse::<IpAddr>().ok() == Some(from) || member.is_some_and(|addr| addr.ip() == from);
-        (!is_known && self.sessions.goes_on(&node.id)).then(|| node.status.addr.clone())
+        (!is_known && self.sessions.goes_on_elsewhere(&node.id, ip)).then(|| node.status.addr.clone())
     }
 }

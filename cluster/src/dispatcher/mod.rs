@@ -443,6 +443,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             self.shared.sessions.register(&caller.node_id, &self.shared.stop, period, progress, level, line)?;
         let now_ns = self.shared.surroundings.clock.now_ns();
         let addr = caller.addr;
+        self.shared.sessions.came_from(&caller.node_id, addr.map(|addr| addr.ip().to_canonical()));
         let registered = self.shared.nodes.make(vec![caller.node_id.clone()], move |node| {
             set_state(node, NodeState::Ready, &Node::message_of(&request.disk_trouble), now_ns);
             if let Some(addr) = addr {

@@ -1,6 +1,7 @@
 //! Which nodes are in session with this leader, and until when each is believed to be alive.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -90,6 +91,8 @@ struct Entry {
     lost: Option<Instant>,
     /// The connection by which it came. If it was closed, its agent has ended, and its machine was reached until then.
     line: Line,
+    /// From where it has registered. The store knows that later, or never.
+    from: Option<IpAddr>,
     /// Since when its time is over, and it is not given up, as too many others are silent.
     doubted: Option<Instant>,
     /// When it was given up, for as long as that counts.
@@ -417,9 +420,18 @@ impl Sessions {
         self.with(|nodes| nodes.get(node).is_some_and(|entry| entry.sign.is_some() && !entry.is_silent(now, quiet)))
     }
 
-    /// Whether the node is in a session of which nothing says that it is over.
-    pub(super) fn goes_on(&self, node: &NodeId) -> bool {
-        let stays = |entry: &Entry| entry.session.is_some() && !entry.returns;
+    /// The node has just registered `from` there.
+    pub(super) fn came_from(&self, node: &NodeId, from: Option<IpAddr>) {
+        self.with(|nodes| {
+            if let Some(entry) = nodes.get_mut(node) {
+                entry.from = from;
+            }
+        });
+    }
+
+    /// Whether the node is in a session that is not `from` there, and of which nothing says that it is over.
+    pub(super) fn goes_on_elsewhere(&self, node: &NodeId, from: IpAddr) -> bool {
+        let stays = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(from);
         self.is_heard(node) && self.with(|nodes| nodes.get(node).is_some_and(stays))
     }
 

@@ -289,6 +289,10 @@ async fn a_copy_of_a_machine_is_refused_and_a_node_that_has_moved_is_not() {
         request.extensions_mut().get_mut::<Caller>().unwrap().addr = addr.parse().ok();
         request
     };
+    // Who has to ask again is no copy of himself.
+    store.is_full.store(true, Ordering::Relaxed);
+    assert!(dispatcher.session(from("192.0.2.1:1")).await.is_err());
+    store.is_full.store(false, Ordering::Relaxed);
     let original = dispatcher.session(from("192.0.2.1:1")).await.unwrap();
     let copy = dispatcher.session(from("192.0.2.2:1")).await;
     assert_eq!(copy.err().map(|status| status.code()), Some(Code::AlreadyExists));
