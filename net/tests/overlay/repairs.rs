@@ -91,13 +91,18 @@ fn a_container_is_looked_at_when_something_has_changed_there() {
         let settled = "while ip -6 address show tentative | grep -q .; do sleep 0.1; done";
         inside(own, "timeout", &["60", "sh", "-c", settled]);
         // Of this it announces nothing.
-        let is_spared = || (0..20).any(|_| damage(own, "sysctl -w net.ipv4.fwmark_reflect=0") == 0);
-        assert!(is_spared());
+        assert!((0..20).any(|_| damage(own, "sysctl -w net.ipv4.fwmark_reflect=0") == 0), "it is never spared");
         let findings = node.run(|net| net.examine(false)).unwrap();
         assert!(findings.iter().any(|finding| finding.problem.contains("fwmark_reflect")), "{findings:?}");
         overrun_announcements(&node.path);
         assert_eq!(repair(), 1);
-        assert!(is_spared(), "after announcements were lost");
+        let next_look_counts = |_| {
+            overrun_announcements(&node.path);
+            assert_eq!(repair(), 0);
+            inside(own, "sysctl", &["-w", "net.ipv4.fwmark_reflect=0"]);
+            repair() == 0
+        };
+        assert!((0..20).any(next_look_counts), "after announcements were lost");
         leave_quietly(&nodes);
     });
 }
