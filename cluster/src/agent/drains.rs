@@ -13,7 +13,8 @@ use crate::model::TaskId;
 use crate::surroundings::Clock;
 use crate::wire::Lane;
 
-/// What was sent before every node has passed a task over is still under way: it waits in the queues of busy machines, and a datagram is not sent again.
+/// What was sent before every node has passed a task over is still under way: it waits in the queues of busy machines, and a
+/// datagram is not sent again.
 const UNDER_WAY: Duration = Duration::from_millis(100);
 /// How often a task's connections are counted.
 const COUNT: Duration = Duration::from_millis(50);

@@ -9,6 +9,8 @@ use crate::store::View;
 
 /// How long a replacement waits for the old task to stop, at least.
 pub(crate) const STOP_WAIT_NS: i64 = 60 * SECOND_NS;
+/// What a stop may take beyond the task's own times: the wait until no node leads clients to it, and that for its end by force.
+const STOP_MARGIN_NS: i64 = 35 * SECOND_NS;
 
 /// The tasks, living and dead, of one slot.
 #[derive(Debug, Clone)]
@@ -83,7 +85,7 @@ pub(crate) fn stopping(view: &View, service: &Service) -> BTreeMap<Place, i64> {
     let mut places = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_wanted() && may_still_run(view, t)) {
         let longest = task.spec.drain_ns().saturating_add(task.spec.grace_ns());
-        let wait = STOP_WAIT_NS.max(longest.saturating_add(15 * SECOND_NS));
+        let wait = STOP_WAIT_NS.max(longest.saturating_add(STOP_MARGIN_NS));
         let longest = places.entry(task.place()).or_insert(wait);
         *longest = wait.max(*longest);
     }
@@ -116,6 +118,7 @@ mod tests {
             let stopping = stopping(&view, &Service { id: "s".into(), ..Service::default() });
             stopping.into_values().map(|wait| wait / SECOND_NS).collect::<Vec<_>>()
         };
-        assert_eq!((wait(5), wait(600)), (vec![60], vec![625]));
+        assert_eq!((wait(5), wait(600)), (vec![60], vec![645]));
+        assert!(STOP_MARGIN_NS > skep_common::duration::nanoseconds(crate::timing::Timing::default().drained()));
     }
 }
