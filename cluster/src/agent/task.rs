@@ -270,6 +270,26 @@ impl TaskManager {
         }
     }
 
+    /// Hands on every renewal during `work`: clients and hooks may have longer to end than a lease is.
+    async fn with_lease<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut renewals = self.renewals.clone();
+        let renewing = async {
+            while self.task.spec.single && !self.is_let_go && renewals.changed().await.is_ok() {
+                if !self.shared.lease.left().is_zero() {
+                    let telling = self.controller.lease(self.shared.lease.left_without_agent());
+                    // One that does not hear of it stops earlier, which is safe.
+                    let _ = self.shared.clock.limit(TOLD_MAX, telling).await;
+                }
+            }
+            std::future::pending::<std::convert::Infallible>().await
+        };
+        tokio::select! {
+            biased;
+            done = work => done,
+            never = renewing => match never {},
+        }
+    }
+
     /// What cannot be changed now is no reason to stop what runs: it is told, and tried again at the next look.
     async fn adjust(&mut self) {
         self.adjusted_early = !self.network_ready();
@@ -457,7 +477,7 @@ impl TaskManager {
 
     async fn stop(&mut self, drain: bool) -> bool {
         if drain && (self.on_overlay() || self.has_host_ports()) {
-            self.drain().await;
+            self.with_lease(self.drain()).await;
         }
         match self.shut_down().await {
             Ok(()) => {
@@ -469,7 +489,8 @@ impl TaskManager {
     }
 
     async fn shut_down(&self) -> Result<(), ExecutorError> {
-        traced(tracing::info_span!(target: TRACED, "stop", error = Empty), self.controller.shutdown()).await
+        let span = tracing::info_span!(target: TRACED, "stop", error = Empty);
+        self.with_lease(traced(span, self.controller.shutdown())).await
     }
 
     fn on_overlay(&self) -> bool {

@@ -139,6 +139,8 @@ async fn what_is_stopped_for_want_of_a_leader_has_not_ended_by_itself() {
     let mut stopping = Box::pin(manager.act());
     assert_eq!((&mut stopping).now_or_never(), None);
     shared.lease.renew(shared.lease.moment());
+    assert_eq!((&mut stopping).now_or_never(), None);
+    assert!(controller.leases.lock().unwrap().is_empty(), "it gets no more time");
     controller.may_end.send_replace(true);
     assert_eq!((&mut stopping).now_or_never(), None, "it takes breath");
     hands.advance(BREATH);
@@ -283,5 +285,26 @@ async fn a_client_that_stays_holds_a_task_as_long_as_its_service_says() {
             assert_eq!(*controller.running.borrow(), second < seconds, "after {second} of {seconds} s");
             hands.advance(Duration::from_secs(1));
         }
+    }
+}
+
+#[tokio::test]
+async fn a_container_keeps_its_lease_while_its_clients_and_hooks_end() {
+    let state = tempfile::tempdir().unwrap();
+    let hands = HandClock::at(1_000_000_000_000);
+    let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
+    task.desired_state = TaskState::Shutdown;
+    task.endpoint.ports = vec![PortConfig { publish_mode: PublishMode::Host, ..PortConfig::default() }];
+    let controller = Slow::new();
+    let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+    let mut manager = TaskManager::new(task, wanted, controller.clone(), shared.clone());
+
+    let mut stopping = Box::pin(manager.act());
+    for clients in [1, 1, 0, 0] {
+        controller.clients.send_replace(clients);
+        hands.advance(Duration::from_secs(1));
+        shared.lease.renew(shared.lease.moment());
+        assert_eq!((&mut stopping).now_or_never(), None);
+        assert_eq!(controller.leases.lock().unwrap().pop(), Some(Duration::from_secs(18)), "{clients} clients");
     }
 }
