@@ -63,9 +63,27 @@ pub(crate) struct Ca {
     pub rotate: bool,
 }
 
-/// What holds for the tasks of the whole swarm; `swarm init` and `swarm update` have these flags.
+/// What holds for the whole swarm; `swarm init` and `swarm update` have these flags.
 #[derive(Debug, Default, Args)]
-pub(crate) struct TaskFlags {
+pub(crate) struct Settings {
+    /// Validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub cert_expiry: Option<i64>,
+    /// Dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub dispatcher_heartbeat: Option<i64>,
+    /// Specifications of one or more certificate signing endpoints
+    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::external_ca)]
+    pub external_ca: Vec<ExternalCa>,
+    /// Number of additional Raft snapshots to retain (default 0)
+    #[arg(long, value_name = "uint64")]
+    pub max_snapshots: Option<u64>,
+    /// Number of log entries between Raft snapshots (default 10000)
+    #[arg(long, value_name = "uint64")]
+    pub snapshot_interval: Option<u64>,
+    /// Task history retention limit (default 5)
+    #[arg(long, value_name = "int")]
+    pub task_history_limit: Option<i64>,
     /// Logging driver for new tasks of services that name none (empty: that of their nodes)
     #[arg(long, value_name = "string")]
     pub log_driver: Option<String>,
@@ -90,9 +108,6 @@ pub(crate) struct Init {
     /// Availability of the node ("active", "pause", "drain") (default active)
     #[arg(long, value_name = "string")]
     pub availability: Option<String>,
-    /// Validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
-    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
-    pub cert_expiry: Option<i64>,
     /// Address or interface to use for data path traffic (format: <ip|interface>)
     #[arg(long, value_name = "string")]
     pub data_path_addr: Option<String>,
@@ -105,30 +120,15 @@ pub(crate) struct Init {
     /// default address pool subnet mask length
     #[arg(long, value_name = "uint32", default_value_t = 24)]
     pub default_addr_pool_mask_length: u32,
-    /// Dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s)
-    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
-    pub dispatcher_heartbeat: Option<i64>,
-    /// Specifications of one or more certificate signing endpoints
-    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::external_ca)]
-    pub external_ca: Vec<ExternalCa>,
     /// Force create a new cluster from current state
     #[arg(long)]
     pub force_new_cluster: bool,
     /// Listen address (format: <ip|interface>[:port])
     #[arg(long, value_name = "node-addr", default_value = "0.0.0.0:2377")]
     pub listen_addr: String,
-    /// Number of additional Raft snapshots to retain (default 0)
-    #[arg(long, value_name = "uint64")]
-    pub max_snapshots: Option<u64>,
-    /// Number of log entries between Raft snapshots (default 10000)
-    #[arg(long, value_name = "uint64")]
-    pub snapshot_interval: Option<u64>,
-    /// Task history retention limit (default 5)
-    #[arg(long, value_name = "int")]
-    pub task_history_limit: Option<i64>,
-    /// What holds for all tasks.
+    /// What holds for the whole swarm.
     #[command(flatten)]
-    pub tasks: TaskFlags,
+    pub settings: Settings,
     /// What this machine says of itself.
     #[command(flatten)]
     pub advertised: AdvertisedFlags,
@@ -336,25 +336,7 @@ pub(crate) struct Update {
     /// Change manager autolocking setting (true|false)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub autolock: Option<bool>,
-    /// Validity period for node certificates (ns|us|ms|s|m|h)
-    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
-    pub cert_expiry: Option<i64>,
-    /// Dispatcher heartbeat period (ns|us|ms|s|m|h)
-    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
-    pub dispatcher_heartbeat: Option<i64>,
-    /// Specifications of one or more certificate signing endpoints
-    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::external_ca)]
-    pub external_ca: Vec<ExternalCa>,
-    /// Number of additional Raft snapshots to retain
-    #[arg(long, value_name = "uint64")]
-    pub max_snapshots: Option<u64>,
-    /// Number of log entries between Raft snapshots
-    #[arg(long, value_name = "uint64")]
-    pub snapshot_interval: Option<u64>,
-    /// Task history retention limit
-    #[arg(long, value_name = "int")]
-    pub task_history_limit: Option<i64>,
-    /// What holds for all tasks.
+    /// What holds for the whole swarm.
     #[command(flatten)]
-    pub tasks: TaskFlags,
+    pub settings: Settings,
 }

@@ -14,7 +14,7 @@ use skep_engine::docker::swarm::{
 use skep_engine::swarm::start::AgentProgram;
 use skep_engine::swarm::{Founded, PlacementStrategy, SwarmChange};
 
-use crate::args::swarm::{Command, Init, Join, Leave, TaskFlags, Update};
+use crate::args::swarm::{Command, Init, Join, Leave, Settings, Update};
 use crate::commands::service::spec;
 use crate::context::{self, Node};
 use crate::format::output;
@@ -43,19 +43,19 @@ pub(super) fn agent_program(node: &Node) -> Result<AgentProgram> {
 fn init(node: &Node, args: &Init) -> Result<i32> {
     let spec = SwarmSpec {
         orchestration: Orchestration {
-            task_history_retention_limit: args.task_history_limit,
-            placement_strategy: args.tasks.placement_strategy.clone(),
+            task_history_retention_limit: args.settings.task_history_limit,
+            placement_strategy: args.settings.placement_strategy.clone(),
         },
-        task_defaults: TaskDefaults { log_driver: log_driver(&args.tasks) },
+        task_defaults: TaskDefaults { log_driver: log_driver(&args.settings) },
         raft: Raft {
-            snapshot_interval: args.snapshot_interval,
-            keep_old_snapshots: args.max_snapshots,
+            snapshot_interval: args.settings.snapshot_interval,
+            keep_old_snapshots: args.settings.max_snapshots,
             ..Raft::default()
         },
-        dispatcher: Dispatcher { heartbeat_period: args.dispatcher_heartbeat },
+        dispatcher: Dispatcher { heartbeat_period: args.settings.dispatcher_heartbeat },
         ca_config: CaConfig {
-            node_cert_expiry: args.cert_expiry,
-            external_cas: ca::given(&args.external_ca),
+            node_cert_expiry: args.settings.cert_expiry,
+            external_cas: ca::given(&args.settings.external_ca),
             ..CaConfig::default()
         },
         ..SwarmSpec::default()
@@ -94,7 +94,7 @@ fn warn_of_unheeded(args: &Init) {
     }
 }
 
-fn log_driver(flags: &TaskFlags) -> Option<Driver> {
+fn log_driver(flags: &Settings) -> Option<Driver> {
     spec::log_driver(flags.log_driver.as_ref(), &flags.log_opt)
 }
 
@@ -146,15 +146,15 @@ fn leave(node: &Node, args: &Leave) -> Result<i32> {
 
 fn update(node: &Node, args: &Update) -> Result<i32> {
     let change = SwarmChange {
-        node_cert_expiry_ns: args.cert_expiry,
-        dispatcher_heartbeat_ns: args.dispatcher_heartbeat,
-        task_history_limit: args.task_history_limit,
-        max_snapshots: args.max_snapshots,
-        snapshot_interval: args.snapshot_interval,
-        placement_strategy: args.tasks.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
+        node_cert_expiry_ns: args.settings.cert_expiry,
+        dispatcher_heartbeat_ns: args.settings.dispatcher_heartbeat,
+        task_history_limit: args.settings.task_history_limit,
+        max_snapshots: args.settings.max_snapshots,
+        snapshot_interval: args.settings.snapshot_interval,
+        placement_strategy: args.settings.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
         autolock: args.autolock,
-        external_cas: ca::given(&args.external_ca),
-        log_driver: log_driver(&args.tasks),
+        external_cas: ca::given(&args.settings.external_ca),
+        log_driver: log_driver(&args.settings),
     };
     change.check()?;
     let new_key = context::block_on(async { Ok(node.engine().swarm().await?.change(change).await?) })?;
