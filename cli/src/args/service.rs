@@ -59,6 +59,8 @@ pub(crate) enum Command {
 
 /// Ports of one `--publish` (clap would take a `Vec` for a list of values).
 pub(crate) type Ports = std::vec::Vec<PortConfig>;
+/// Bytes of `--memory-swap`; `None` for an empty one (clap would take an `Option` for a flag without a value).
+pub(crate) type Swap = Option<i64>;
 /// Words of one command line.
 pub(crate) type Words = std::vec::Vec<String>;
 
@@ -234,8 +236,8 @@ pub(crate) struct Common {
     #[arg(long, value_name = "uint")]
     pub max_concurrent: Option<u64>,
     /// Swap beside the memory, for services with a limit of memory (-1 for unlimited)
-    #[arg(long, value_name = "bytes", value_parser = options::bytes_or_unlimited)]
-    pub memory_swap: Option<i64>,
+    #[arg(long, value_name = "bytes", value_parser = options::swap)]
+    pub memory_swap: Option<Swap>,
     /// Tune memory swappiness (0 to 100, -1 for that of the node)
     #[arg(long, value_name = "int")]
     pub memory_swappiness: Option<i64>,

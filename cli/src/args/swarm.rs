@@ -9,6 +9,9 @@ use skep_engine::docker::swarm::ExternalCa;
 use crate::parse::env;
 use crate::parse::placement::AdvertisedFlags;
 
+/// One `--external-ca`; `None` for an empty one (clap would take an `Option` for a flag without a value).
+pub(crate) type MaybeExternalCa = Option<ExternalCa>;
+
 /// `swarm …`
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -73,8 +76,8 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub dispatcher_heartbeat: Option<i64>,
     /// Specifications of one or more certificate signing endpoints
-    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::external_ca)]
-    pub external_ca: Vec<ExternalCa>,
+    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::or_none)]
+    pub external_ca: Vec<MaybeExternalCa>,
     /// Number of additional Raft snapshots to retain (default 0)
     #[arg(long, value_name = "uint64")]
     pub max_snapshots: Option<u64>,

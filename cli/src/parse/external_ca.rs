@@ -26,6 +26,11 @@ pub(crate) fn external_ca(text: &str) -> Result<ExternalCa, String> {
     Ok(authority)
 }
 
+/// The same, or nothing: then the managers sign themselves.
+pub(crate) fn or_none(text: &str) -> Result<Option<ExternalCa>, String> {
+    (!text.is_empty()).then(|| external_ca(text)).transpose()
+}
+
 fn certificate(path: &str) -> Result<String, String> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("unable to read CA cert for external CA: {path}: {error}"))?;

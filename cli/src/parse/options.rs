@@ -53,6 +53,11 @@ pub(crate) fn bytes_or_unlimited(text: &str) -> Result<i64, SizeError> {
     if text == "-1" { Ok(-1) } else { human::parse_binary_size(text) }
 }
 
+/// A service's `--memory-swap`. Nought is no swap at all, so it is the empty one that says nothing.
+pub(crate) fn swap(text: &str) -> Result<Option<i64>, SizeError> {
+    (!text.is_empty()).then(|| bytes_or_unlimited(text)).transpose()
+}
+
 /// `--restart`: `NAME[:COUNT]`.
 pub(crate) fn restart(text: &str) -> Result<RestartPolicy, String> {
     let (name, count) = match text.split_once(':') {

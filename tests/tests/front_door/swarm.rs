@@ -343,3 +343,25 @@ fn managers_and_tokens() {
     let inspected = one.skep(&["node", "inspect", "--pretty", "self"]).ok();
     assert!(inspected.contains("Hostname:") && inspected.contains("node1"), "{inspected}");
 }
+
+#[test]
+fn an_empty_value_unsets() {
+    let lab = Lab::without_images(1).unwrap();
+    let one = lab.node(1);
+    swarm::init(one);
+    let run = |line: &str| one.skep(&line.split(' ').collect::<Vec<_>>()).ok();
+    run("service create -d --no-resolve-image --replicas 0 --name web --limit-memory 64m busybox");
+    let service: &[&str] = &["service", "inspect", "--format", "{{json .Spec}}", "web"];
+    let cluster: &[&str] = &["info", "--format", "{{json .Swarm.Cluster.Spec}}"];
+    for (change, value, look, sign) in [
+        ("service update -d web --log-driver", "local", service, "LogDriver"),
+        ("service update -d web --memory-swap", "0", service, "SwapBytes"),
+        ("swarm update --external-ca", "protocol=cfssl,url=https://signer.test", cluster, "signer.test"),
+    ] {
+        for value in [value, ""] {
+            run(&format!("{change}={value}"));
+            let shown = one.skep(look).ok();
+            assert_eq!(shown.contains(sign), !value.is_empty(), "{change}={value}: {shown}");
+        }
+    }
+}

@@ -105,6 +105,8 @@ pub struct Edit {
     pub replicas: Option<u64>,
     /// How many tasks of a job run at a time.
     pub max_concurrent: Option<u64>,
+    /// The service no longer says how much its tasks may swap.
+    pub unset_swap: bool,
     /// The tasks are replaced even if nothing else changes.
     pub force: bool,
 }
@@ -211,6 +213,9 @@ impl Edit {
         editor.remove("affinity to", &mut placement.affinities, &services, |key, old| old.service == key);
         put(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
         self.reserve(task)?;
+        if let Some(resources) = task.resources.as_mut().filter(|_| self.unset_swap) {
+            resources.swap_bytes = None;
+        }
         task.networks.retain(|attached| !self.networks.removed.contains(&attached.target));
         let networks = self.networks.added.iter().map(request::network).collect();
         put(&mut task.networks, networks, |old, new| old.target == new.target);

@@ -338,7 +338,8 @@ fn task_spec(task: &mut TaskSpec, given: &docker::TaskSpec) -> Result<()> {
         placement(task.placement.get_or_insert_default(), given);
     }
     if let Some(given) = &given.log_driver {
-        task.log_driver = Some(log_driver(&log_driver_over(task.log_driver.as_ref(), given)));
+        let is_unset = given.name.as_deref() == Some("") && given.options.as_ref().is_none_or(|it| it.is_empty());
+        task.log_driver = (!is_unset).then(|| log_driver(&log_driver_over(task.log_driver.as_ref(), given)));
     }
     replace(&mut task.single, given.single.as_ref());
     task.stop_drain_ns = given.stop_drain.or(task.stop_drain_ns);

@@ -62,6 +62,7 @@ pub(crate) fn of_flags(args: &Update) -> Result<Edit> {
         after: Change { removed: args.after_rm.clone(), added: args.common.after.clone() },
         replicas: args.common.replicas,
         max_concurrent: args.common.max_concurrent,
+        unset_swap: args.common.memory_swap == Some(None),
         force: args.force,
     })
 }

@@ -123,7 +123,7 @@ pub(crate) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<()> {
             memory_bytes: flags.reserve_memory,
             ..Amounts::default()
         }),
-        swap_bytes: flags.memory_swap,
+        swap_bytes: flags.memory_swap.flatten(),
         memory_swappiness: flags.memory_swappiness,
     });
     task.restart_policy = given(RestartPolicy {

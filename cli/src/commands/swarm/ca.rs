@@ -59,7 +59,7 @@ fn check(args: &Ca) -> Result<()> {
 }
 
 /// What the flags change; nothing where there are none.
-pub(super) fn given(authorities: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
+fn given(authorities: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
     (!authorities.is_empty()).then(|| authorities.to_vec())
 }
 

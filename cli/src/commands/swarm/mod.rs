@@ -9,7 +9,7 @@ mod tokens;
 use anyhow::{Result, anyhow};
 use skep_engine::docker::mount::Driver;
 use skep_engine::docker::swarm::{
-    CaConfig, Dispatcher, InitRequest, JoinRequest, Orchestration, Raft, SwarmSpec, TaskDefaults,
+    CaConfig, Dispatcher, ExternalCa, InitRequest, JoinRequest, Orchestration, Raft, SwarmSpec, TaskDefaults,
 };
 use skep_engine::swarm::start::AgentProgram;
 use skep_engine::swarm::{Founded, PlacementStrategy, SwarmChange};
@@ -55,7 +55,7 @@ fn init(node: &Node, args: &Init) -> Result<i32> {
         dispatcher: Dispatcher { heartbeat_period: args.settings.dispatcher_heartbeat },
         ca_config: CaConfig {
             node_cert_expiry: args.settings.cert_expiry,
-            external_cas: ca::given(&args.settings.external_ca),
+            external_cas: external_cas(&args.settings),
             ..CaConfig::default()
         },
         ..SwarmSpec::default()
@@ -92,6 +92,11 @@ fn warn_of_unheeded(args: &Init) {
     for (flag, _) in flags.into_iter().filter(|(_, is_given)| *is_given) {
         eprintln!("WARNING: with --force-new-cluster, {flag} stays as it was");
     }
+}
+
+/// What the flags change; nothing where there are none.
+fn external_cas(flags: &Settings) -> Option<Vec<ExternalCa>> {
+    (!flags.external_ca.is_empty()).then(|| flags.external_ca.iter().flatten().cloned().collect())
 }
 
 fn log_driver(flags: &Settings) -> Option<Driver> {
@@ -153,7 +158,7 @@ fn update(node: &Node, args: &Update) -> Result<i32> {
         snapshot_interval: args.settings.snapshot_interval,
         placement_strategy: args.settings.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
         autolock: args.autolock,
-        external_cas: ca::given(&args.settings.external_ca),
+        external_cas: external_cas(&args.settings),
         log_driver: log_driver(&args.settings),
     };
     change.check()?;
