@@ -273,10 +273,21 @@ fn clashes(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding> {
     findings
 }
 
+impl Finding {
+    /// Whether it says that the node at this address does not answer. By its words, which are all that agents tell.
+    pub fn is_silence_of(&self, node: Ipv4Addr) -> bool {
+        self.problem == no_answer(node)
+    }
+}
+
+fn no_answer(node: Ipv4Addr) -> String {
+    format!("node {node} does not answer through the tunnel")
+}
+
 fn silence(heard: Heard, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
     match heard {
         Heard { small: false, large: false } => Some(Finding::new(
-            format!("node {node} does not answer through the tunnel"),
+            no_answer(node),
             format!("see whether it is up, and open {port}/udp between the nodes, in both directions"),
         )),
         Heard { large: false, .. } => Some(Finding::new(

@@ -165,7 +165,7 @@ impl Node {
 
     /// Where the other nodes send VXLAN. `None` where there is no such address: one node's wrong address must not stop
     /// the others' data planes.
-    pub(crate) fn data_path(&self) -> Option<&str> {
+    pub fn data_path(&self) -> Option<&str> {
         let addr = if self.data_path_addr.is_empty() { &self.status.addr } else { &self.data_path_addr };
         is_data_path(addr).then_some(addr)
     }

@@ -1,10 +1,13 @@
 //! What is wrong with the network of this machine, or of all nodes.
 
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use skep_cluster::model::TunnelEnd;
+use skep_cluster::api::ListNodesRequest;
+use skep_cluster::model::{Node, TunnelEnd};
 use skep_net::Finding;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -12,7 +15,6 @@ use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::host::hostname;
-use crate::nodes::ListNodes;
 use crate::swarm::Swarm;
 
 /// What a node has to look at itself: it asks all others, and waits for those that do not answer.
@@ -52,7 +54,8 @@ impl Swarm {
     /// # Errors
     /// The managers do not tell which nodes there are.
     pub async fn examine_networks(&self, repair: bool) -> Result<Vec<Examined>> {
-        let nodes = self.list_nodes(&ListNodes::default()).await?;
+        let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
+        let nodes: Vec<Node> = nodes.into_iter().map(Node::from).collect();
         let mut all = join_all(nodes.iter().map(async |node| {
             let asked = tokio::time::timeout(PATIENCE, self.examine_node(&node.id, repair)).await;
             let late = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
@@ -66,6 +69,7 @@ impl Swarm {
             Examined { node: node.hostname().to_owned(), findings }
         }))
         .await;
+        excuse_silence(&mut all, &nodes);
         all.sort_by(|a, b| a.node.cmp(&b.node));
         Ok(all)
     }
@@ -82,5 +86,40 @@ impl Swarm {
         carried?;
         let text = text.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
         serde_json::from_slice(&text).map_err(|error| Error::new(ErrorKind::Internal, format!("its answer: {error}")))
+    }
+}
+
+/// A node that is down is told of once, and not by each of the others. Its machine may have joined anew, and has to answer then.
+fn excuse_silence(all: &mut [Examined], nodes: &[Node]) {
+    let addresses = |is_down: bool| -> BTreeSet<Ipv4Addr> {
+        let nodes = nodes.iter().filter(|node| node.is_down() == is_down);
+        nodes.filter_map(|node| node.data_path()?.parse().ok()).collect()
+    };
+    let down = &addresses(true) - &addresses(false);
+    for examined in all {
+        examined.findings.retain(|finding| !down.iter().any(|node| finding.is_silence_of(*node)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_cluster::api::NodeState::{Down, Ready};
+
+    use super::*;
+
+    #[test]
+    fn nobody_complains_of_the_tunnel_to_a_node_that_is_down() {
+        let nodes = [(1, Ready), (2, Down), (3, Down), (3, Ready)].map(|(last, state)| {
+            let mut node = Node { data_path_addr: format!("10.0.0.{last}"), ..Node::default() };
+            node.status.state = state;
+            node
+        });
+        let silent = |last: u8| {
+            let problem = format!("node 10.0.0.{last} does not answer through the tunnel");
+            Finding { problem, ..Finding::default() }
+        };
+        let mut all = [Examined { node: "other".to_owned(), findings: [1, 2, 3].map(silent).to_vec() }];
+        excuse_silence(&mut all, &nodes);
+        assert_eq!(all[0].findings, [1, 3].map(silent));
     }
 }
