@@ -326,4 +326,28 @@ mod tests {
         assert_eq!(chosen(&[], &[("b", 1)]), "c");
         assert_eq!(chosen(&["a"], &[("b", 9), ("c", 9)]), "b", "the service is spread all the same");
     }
+
+    #[test]
+    fn a_service_is_not_walked_for_each_task_that_its_preferred_node_refuses() {
+        let walks = |tasks: u64| {
+            let status = NodeStatus { state: NodeState::Down, ..NodeStatus::default() };
+            let node = create(Node { id: "a".into(), status, ..Node::default() });
+            let mut actions = vec![node, create(Service { id: "s".into(), ..Service::default() })];
+            actions.extend((1..=tasks).map(|slot| {
+                create(Task {
+                    id: format!("t{slot}").into(),
+                    service_id: "s".into(),
+                    slot,
+                    preferred_node: "a".into(),
+                    desired_state: TaskState::Running,
+                    status: TaskStatus { state: TaskState::Pending, ..TaskStatus::default() },
+                    ..Task::default()
+                })
+            }));
+            let mut view = View::default();
+            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+            View::walks_of(|| assert!(!Scheduler::default().decide(&view, 1, &mut String::new).changes.is_empty()))
+        };
+        assert_eq!(walks(20), walks(1));
+    }
 }

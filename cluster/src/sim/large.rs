@@ -200,6 +200,7 @@ impl Large {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sim::{Fate, scale};
 
     #[test]
     fn who_has_nothing_to_do_with_a_change_hears_nothing() {
@@ -267,5 +268,21 @@ mod tests {
         assert_eq!(large.world.running().len(), 40);
         large.world.check();
         assert!(large.world.doubles.is_empty());
+    }
+
+    #[test]
+    fn a_service_is_not_walked_for_each_task_that_comes_or_fails() {
+        let mut large = Large::new(3);
+        large.add_service("a", 5).unwrap();
+        large.settle();
+        large.world.set_fate("web:1", Fate::FailsToStart);
+        large.world.update_service("a", scale(55)).unwrap();
+        for round in 0..15 {
+            let walks = View::walks_of(|| large.lead());
+            assert!(walks < 50, "{walks} in round {round}");
+            large.nodes_act();
+            large.world.pass(10 * SECOND);
+        }
+        assert!(large.world.store.view().tasks().len() >= 105, "they have failed, and others have followed");
     }
 }

@@ -17,6 +17,11 @@ use crate::model::{
     TaskId, TaskSpec, TaskState, UpdateState, blob_references, is_dirty, is_way_to_tell,
 };
 
+#[cfg(test)]
+thread_local! {
+    static WALKS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// Why a transaction does not fit on the state that it met.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ApplyError {
@@ -254,7 +259,17 @@ impl View {
 
     /// The tasks of a service, in the order of their ids.
     pub(crate) fn tasks_of_service<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
+        #[cfg(test)]
+        WALKS.set(WALKS.get() + 1);
         self.tasks_by_service.get(service_id).into_iter().flat_map(|tasks| tasks.values())
+    }
+
+    /// How often `work` asks for all tasks of a service: a measure of its cost that no busy machine changes.
+    #[cfg(test)]
+    pub(crate) fn walks_of(work: impl FnOnce()) -> usize {
+        WALKS.set(0);
+        work();
+        WALKS.get()
     }
 
     /// The tasks of a node, in the order of their ids.
