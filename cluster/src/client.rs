@@ -356,3 +356,44 @@ fn check_size(method: &str, bytes: usize) -> Result<(), Error> {
 fn answers<T: Send + 'static>(response: Result<Response<tonic::Streaming<T>>, Status>) -> Result<Answers<T>, Error> {
     Ok(response?.into_inner().map(|answer| answer.map_err(Error::from)).boxed())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::net::UnixListener;
+    use tokio_stream::wrappers::UnixListenerStream;
+    use tokio_util::sync::CancellationToken;
+    use tonic::transport::Server;
+
+    use super::*;
+    use crate::api::control_server::ControlServer;
+    use crate::control::ControlService;
+    use crate::logs::LogBroker;
+    use crate::model::Service;
+    use crate::store::{MemoryStore, Store, create};
+    use crate::surroundings::Surroundings;
+    use crate::timing::Timing;
+
+    #[tokio::test]
+    async fn services_are_listed_that_are_large_together() {
+        let store = Arc::new(MemoryStore::new());
+        for number in 0..140 {
+            let mut service = Service { id: format!("s{number}").into(), ..Service::default() };
+            service.spec.annotations.name = format!("s{number}");
+            service.spec.task.container.env = vec!["x".repeat(500_000)];
+            store.propose(vec![create(service)]).await.unwrap();
+        }
+        let (surroundings, stop) = (Surroundings::system(), CancellationToken::new());
+        let logs = LogBroker::new(store.clone(), surroundings.clone(), stop.clone());
+        let control = ControlService::new(store, None, logs, Timing::default(), surroundings, stop);
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("socket");
+        let callers = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
+        let serving = Server::builder().add_service(ControlServer::new(control));
+        let serving = tokio::spawn(serving.serve_with_incoming(callers));
+        let client = Client::connect(&socket).await.unwrap();
+        assert_eq!(client.list_services(ListServicesRequest {}).await.unwrap().services.len(), 140);
+        serving.abort();
+    }
+}

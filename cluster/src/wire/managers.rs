@@ -312,4 +312,26 @@ mod tests {
         assert_eq!(known.in_turn(), ["node:1"]);
         assert_eq!(known.used().as_deref(), Some("node:1"));
     }
+
+    #[test]
+    fn a_list_that_changes_while_a_manager_fails_stops_nobody() {
+        let peers = Arc::new(Peers::over(|_| Err(WireError::NoManagers)));
+        let clock = Surroundings::system().clock;
+        let shared = Arc::new(Managers::new(peers, "node", managers(&["a:1"]), Timing::default(), clock));
+        let (done, ends) = std::sync::mpsc::channel();
+        for list in [managers(&["a:1"]), managers(&["b:1", "c:1"])] {
+            let (shared, done) = (shared.clone(), done.clone());
+            // Not joined: two that wait for each other would keep the test for ever.
+            std::thread::spawn(move || {
+                for _ in 0..10_000 {
+                    shared.set(list.clone());
+                    shared.failed();
+                    assert!(shared.in_use().is_some());
+                }
+                done.send(()).unwrap();
+            });
+        }
+        drop(done);
+        (0..2).for_each(|_| ends.recv_timeout(std::time::Duration::from_secs(120)).unwrap());
+    }
 }
