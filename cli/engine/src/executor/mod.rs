@@ -510,3 +510,38 @@ fn remove(runtime: &Runtime, id: &str) -> Result<(), ExecutorError> {
         Err(error) => Err(of_runtime(error)),
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use nix::sched::{CloneFlags, unshare};
+    use skep_image::PullOptions;
+    use skep_runtime::Roots;
+
+    use super::*;
+
+    async fn leave_and_enter() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, run_root) = (directory.path().join("root"), directory.path().join("run"));
+        let runtime = Runtime::open(Roots { root, run_root, cgroup_parent: "/skep-leave-test".to_owned() }).unwrap();
+        let registries: Registries = Box::new(|| Ok(PullOptions::default()));
+        let executor = NodeExecutor::new(runtime, registries, Advertised::default()).unwrap();
+        let machine = &executor.machine;
+        assert!(machine.making(|| Ok(machine.left.try_write().is_err())).unwrap(), "who leaves has to wait for it");
+        executor.leave().await.unwrap();
+        let late = executor.configure_network(&NodeNetwork::default()).await;
+        assert!(late.is_err_and(|error| error.to_string().contains("has left the swarm")));
+        executor.enter();
+        executor.configure_network(&NodeNetwork::default()).await.unwrap();
+    }
+
+    #[test]
+    fn no_network_is_made_behind_a_node_that_leaves() {
+        let apart = std::thread::spawn(|| {
+            // Leaving clears the network of this thread, and of those that it starts.
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(leave_and_enter());
+        });
+        apart.join().unwrap();
+    }
+}
