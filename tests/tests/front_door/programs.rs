@@ -170,3 +170,21 @@ fn the_disk_is_waited_for_only_where_a_container_has_to_outlast_a_power_cut() {
     let id = node.skep(&["inspect", "-f", "{{.Id}}", "first"]).ok();
     assert_eq!(fs::read_dir(node.root.join("containers").join(id).join("upper")).unwrap().count(), 0);
 }
+
+#[test]
+fn a_workers_tables_outlast_a_power_cut() {
+    let lab = Lab::without_images(1).unwrap();
+    let node = lab.node(1);
+    let (log, address) = (lab.directory().join("sync.strace"), node.address.to_string());
+    let mut strace = Command::new("/usr/bin/strace");
+    strace.args(["-f", "-qq", "-y", "-e", "trace=fsync", "-o"]).arg(&log);
+    let init = start(&mut node.command_by(strace, &["swarm", "init", "--advertise-addr", &address])).unwrap();
+    wait_until(Duration::from_secs(60), "the tables to be synced, then their directory", || {
+        let text = fs::read_to_string(&log).unwrap_or_default();
+        let is_synced = text.split_once("/worker/.tables.tmp>").is_some_and(|(_, later)| later.contains("/worker>"));
+        is_synced.then_some(()).ok_or(text)
+    });
+    node.skep(&["swarm", "leave", "--force"]).ok();
+    // The node may have left before its founding was told of.
+    finish(init);
+}

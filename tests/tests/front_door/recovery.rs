@@ -108,6 +108,23 @@ fn a_saved_swarm_is_restored() {
 }
 
 #[test]
+fn who_goes_on_alone_is_told_which_flags_of_the_founding_change_nothing() {
+    let lab = Lab::without_images(1).unwrap();
+    let one = lab.node(1);
+    let own = one.address.to_string();
+    let warned_of = |flags: &[&str]| -> Vec<String> {
+        let said = one.skep(&[&["swarm", "init", "--force-new-cluster", "--advertise-addr", &own], flags].concat());
+        assert_eq!(said.code, 0, "{said}");
+        let warnings = said.stderr.lines().filter_map(|line| line.strip_prefix("WARNING: with --force-new-cluster, "));
+        warnings.map(|warning| warning.replace(" stays as it was", "")).collect()
+    };
+    assert!(warned_of(&["--data-path-port=5000"]).is_empty(), "there was no swarm");
+    let all = ["--availability=drain", "--data-path-port=6000", "--default-addr-pool=10.99.0.0/16"];
+    assert_eq!(warned_of(&all), ["--availability", "--data-path-port", "--default-addr-pool"]);
+    assert_eq!(one.skep(&["info", "--format", "{{.Swarm.Cluster.DataPathPort}}"]).ok(), "5000");
+}
+
+#[test]
 fn the_machine_that_restores_a_swarm_is_the_node_that_it_was() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
