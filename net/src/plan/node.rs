@@ -153,8 +153,9 @@ fn balancer(state: &State, residents: &Residents<'_>, network: &OverlayIntent, p
         ("net/ipv4/conf/all/arp_ignore", "1"),
         // Other nodes try their checksums by what is refused here, and take silence for a fault.
         ("net/ipv4/icmp_ratelimit", "0"),
-        // Nobody sends late packets over one link after another; each connection that has ended holds a port meanwhile.
-        ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "10"),
+        // A task refuses many a next client at a port that it has in TIME_WAIT: for a minute, and as long as its timer is late. No
+        // longer than that, as each connection that has ended holds a port meanwhile.
+        ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "66"),
         // A segment outside of the window would not be translated, and this namespace would answer it with a reset.
         ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
     ] {

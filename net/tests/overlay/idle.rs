@@ -46,6 +46,23 @@ fn idle_connections_of_a_service_have_its_time_out() {
     });
 }
 
+#[test]
+fn a_balancer_keeps_a_port_for_as_long_as_its_task_does() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let client = connect(&nodes[1], 3, &[(APP, app(10))]);
+        let (_servers, balancer) = (serve(&tasks), nodes[1].net.paths().namespace("lb_app000000"));
+        let is_kept = |_| {
+            ask_patiently(Some(&client.namespace), app(2), 80);
+            let ended = inside(&balancer, "conntrack", &["-L", "-p", "tcp", "--state", "TIME_WAIT"]);
+            let mut left = ended.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u32>().ok());
+            left.any(|seconds| seconds >= 60)
+        };
+        assert!((0..20).any(is_kept));
+        leave_quietly(&nodes);
+    });
+}
+
 /// None of these changes replaces a task, and each has another part of the kernel choose backends where there is IPVS.
 #[test]
 fn connections_outlast_a_change_of_how_their_service_is_balanced() {
