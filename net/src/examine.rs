@@ -84,15 +84,17 @@ impl Net {
             (false, false) => "`--repair` puts it right, and so does the next container that is started",
             (true, _) => "see what could not be repaired",
         };
-        let failures = report.failures.iter().map(|failure| Finding {
-            problem: format!("it could not be repaired: {}", chain_of(&failure.error)),
-            remedy: "remove what stands in its way".to_owned(),
-            repaired: false,
+        let failures = report.failures.iter().map(|failure| {
+            Finding::new(
+                format!("it could not be repaired: {}", chain_of(&failure.error)),
+                "remove what stands in its way",
+            )
         });
         let differences = ops.iter().map(|op| Finding {
             problem: op.to_string(),
             remedy: if is_repaired { String::new() } else { remedy.to_owned() },
             repaired: is_repaired,
+            silent_node: None,
         });
         Ok(differences.chain(failures).collect())
     }
@@ -273,23 +275,14 @@ fn clashes(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding> {
     findings
 }
 
-impl Finding {
-    /// Whether it says that the node at this address does not answer. By its words, which are all that agents tell.
-    pub fn is_silence_of(&self, node: Ipv4Addr) -> bool {
-        self.problem == no_answer(node)
-    }
-}
-
-fn no_answer(node: Ipv4Addr) -> String {
-    format!("node {node} does not answer through the tunnel")
-}
-
 fn silence(heard: Heard, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
     match heard {
-        Heard { small: false, large: false } => Some(Finding::new(
-            no_answer(node),
-            format!("see whether it is up, and open {port}/udp between the nodes, in both directions"),
-        )),
+        Heard { small: false, large: false } => Some(Finding {
+            problem: format!("node {node} does not answer through the tunnel"),
+            remedy: format!("see whether it is up, and open {port}/udp between the nodes, in both directions"),
+            repaired: false,
+            silent_node: Some(node),
+        }),
         Heard { large: false, .. } => Some(Finding::new(
             format!("packets of {mtu} octets do not come through the tunnel to node {node}, smaller ones do"),
             ONE_MTU,

@@ -229,11 +229,14 @@ pub struct Finding {
     pub remedy: String,
     /// It is no longer so.
     pub repaired: bool,
+    /// The address of the node that does not answer, where that is what is wrong.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub silent_node: Option<Ipv4Addr>,
 }
 
 impl Finding {
     /// Something that is wrong, and what to do about it.
-    pub(crate) fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { problem: problem.into(), remedy: remedy.into(), repaired: false }
+    pub fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { problem: problem.into(), remedy: remedy.into(), ..Self::default() }
     }
 }

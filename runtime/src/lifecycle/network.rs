@@ -225,6 +225,7 @@ impl Runtime {
                 ),
                 remedy: if repaired { String::new() } else { "`--repair`, or restart the container".to_owned() },
                 repaired,
+                silent_node: None,
             }
         });
         let mut findings: Vec<_> = lost.collect();

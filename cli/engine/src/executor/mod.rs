@@ -161,12 +161,11 @@ impl Networks {
     /// The networks that are assigned and not as they should be: what is left out of the plan, no look at the kernel misses.
     fn findings(&self) -> Vec<Finding> {
         let lacking: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
-        let finding = |(id, reason)| Finding {
-            problem: format!("network {id} is not carried as the swarm has it: {reason}"),
-            remedy: format!(
-                "change or remove what is named; `skep network inspect {id}` tells which nodes are concerned"
-            ),
-            repaired: false,
+        let finding = |(id, reason)| {
+            Finding::new(
+                format!("network {id} is not carried as the swarm has it: {reason}"),
+                format!("change or remove what is named; `skep network inspect {id}` tells which nodes are concerned"),
+            )
         };
         lacking.into_iter().map(finding).collect()
     }

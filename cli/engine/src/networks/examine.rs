@@ -60,11 +60,10 @@ impl Swarm {
             let asked = tokio::time::timeout(PATIENCE, self.examine_node(&node.id, repair)).await;
             let late = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
             let findings = asked.unwrap_or_else(|_| Err(late())).unwrap_or_else(|error| {
-                vec![Finding {
-                    problem: format!("it cannot be asked: {}", chain_of(&error)),
-                    remedy: "see `skep node ls`, and run `skep network doctor` on the node itself".to_owned(),
-                    repaired: false,
-                }]
+                vec![Finding::new(
+                    format!("it cannot be asked: {}", chain_of(&error)),
+                    "see `skep node ls`, and run `skep network doctor` on the node itself",
+                )]
             });
             Examined { node: node.hostname().to_owned(), findings }
         }))
@@ -97,7 +96,7 @@ fn excuse_silence(all: &mut [Examined], nodes: &[Node]) {
     };
     let down = &addresses(true) - &addresses(false);
     for examined in all {
-        examined.findings.retain(|finding| !down.iter().any(|node| finding.is_silence_of(*node)));
+        examined.findings.retain(|finding| finding.silent_node.is_none_or(|node| !down.contains(&node)));
     }
 }
 
@@ -114,10 +113,7 @@ mod tests {
             node.status.state = state;
             node
         });
-        let silent = |last: u8| {
-            let problem = format!("node 10.0.0.{last} does not answer through the tunnel");
-            Finding { problem, ..Finding::default() }
-        };
+        let silent = |last| Finding { silent_node: Some(Ipv4Addr::new(10, 0, 0, last)), ..Finding::default() };
         let mut all = [Examined { node: "other".to_owned(), findings: [1, 2, 3].map(silent).to_vec() }];
         excuse_silence(&mut all, &nodes);
         assert_eq!(all[0].findings, [1, 3].map(silent));
