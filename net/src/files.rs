@@ -190,6 +190,11 @@ impl NetPaths {
         Ok(FileLock::attempt(&path)?.inspect(|_| begin_turn(&path)))
     }
 
+    /// Whether the lock stays with one for longer than anybody should wait who can do without it.
+    pub(crate) fn is_held_up(&self) -> bool {
+        self.hold_within(PATIENCE / 10).is_err()
+    }
+
     /// Lets those who wait go first. For who has just given the lock back and wants it again: he would have it before they are
     /// awake.
     pub(crate) fn give_way(&self) {

@@ -416,7 +416,7 @@ impl Net {
             on_mesh.filter(|it| it.serving && it.service.is_some() && it.node_address == intent.data_path_address);
         let own: Vec<_> =
             own.map(|it| OverlayEndpoint { serving: false, draining: true, ..OverlayEndpoint::clone(it) }).collect();
-        if own.is_empty() {
+        if own.is_empty() || self.paths.is_held_up() {
             return;
         }
         intent.endpoints.extend(own);
