@@ -184,6 +184,10 @@ fn a_workers_tables_outlast_a_power_cut() {
         let is_synced = text.split_once("/worker/.tables.tmp>").is_some_and(|(_, later)| later.contains("/worker>"));
         is_synced.then_some(()).ok_or(text)
     });
+    wait_until(Duration::from_secs(60), "the swarm", || {
+        let listed = node.skep(&["node", "ls"]);
+        (listed.code == 0).then_some(()).ok_or(listed.stderr)
+    });
     node.skep(&["swarm", "leave", "--force"]).ok();
     // The node may have left before its founding was told of.
     finish(init);
