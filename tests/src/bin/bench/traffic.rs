@@ -134,7 +134,8 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     tunnels(&lab, rounds)?;
     names(near)?;
     virtual_address(near, rounds)?;
-    among_many(&lab, &ways[1], rounds)
+    // On a node that has none of them.
+    among_many(&lab, &ways[1], &ways[4], rounds)
 }
 
 /// Prints what the ways make of so many rounds.
@@ -227,13 +228,13 @@ fn after_many(node: &Node, way: &Way, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Whether other services stand in the way of one, each with a port and a task on one of the nodes.
-fn among_many(lab: &Lab, way: &Way, rounds: usize) -> Result<()> {
-    let rate = || -> Result<f64> {
-        let rates = (0..rounds).map(|_| Ok(way.load(true, LOAD_S)?.0)).collect::<Result<Vec<f64>>>()?;
-        Ok(median(&rates))
+/// Whether other services stand in the way of one, each with a port and a task on one of the nodes. They take minutes to start, and
+/// a machine's speed changes: so each rate counts as a part of one `beside` it.
+fn among_many(lab: &Lab, way: &Way, beside: &Way, rounds: usize) -> Result<()> {
+    let parts = || -> Result<Vec<f64>> {
+        (0..rounds * TURNS).map(|_| Ok(way.load(true, TURN_S)?.0 / beside.load(true, TURN_S)?.0)).collect()
     };
-    let alone = rate()?;
+    let alone = parts()?;
     backends(lab, 1)?;
     make_services(&lab.nodes[..1], SERVICES - 1, |number| {
         format!("--name many{number} -p {}:80 --stop-grace-period 0s busybox sleep 100000", 10_000 + number)
@@ -243,8 +244,8 @@ fn among_many(lab: &Lab, way: &Way, rounds: usize) -> Result<()> {
         let running = listed.lines().filter(|replicas| *replicas == "1/1").count();
         (running == SERVICES).then_some(()).ok_or(format!("{running} of {SERVICES}"))
     });
-    let among = rate()?;
-    println!("{}: {among:.0} new ones a second among {SERVICES} services ({:.2}, ≥0.95)", way.name, among / alone);
+    let part = Part::of(&parts()?, &alone);
+    println!("{}: among {SERVICES} services, {part} of the new ones with one (≥0.95)", way.name);
     backends(lab, SERVICES)
 }
 
