@@ -61,13 +61,14 @@ const CGROUP_V1: &str = "mount -t tmpfs cgroups /sys/fs/cgroup\n\
     mkdir /sys/fs/cgroup/$name; mount -t cgroup -o $name cgroup /sys/fs/cgroup/$name; done\n\
     ln -s cpu,cpuacct /sys/fs/cgroup/cpu; ln -s cpu,cpuacct /sys/fs/cgroup/cpuacct";
 /// Debian's programs that the lab calls; the rest is busybox.
-const PROGRAMS: [&str; 17] = [
+const PROGRAMS: [&str; 18] = [
     "nsenter",
     "setsid",
     "ip",
     "bridge",
     "nft",
     "ipvsadm",
+    "conntrack",
     "tcpdump",
     "strace",
     "nginx",
