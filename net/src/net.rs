@@ -237,7 +237,9 @@ impl Net {
         intent.dns = intent.dns.or(previous.as_ref().and_then(|record| record.intent.dns));
         let sandbox = resolve::resolve(&state, &self.paths, &intent, previous.as_ref())?;
         let (sandbox, first) = (Arc::new(sandbox), previous.is_none());
-        let record = SandboxRecord { version: state::VERSION, intent, sandbox, closed: false, alone, first };
+        let dns_redirect = previous.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
+        let record =
+            SandboxRecord { version: state::VERSION, intent, sandbox, closed: false, alone, first, dns_redirect };
         let (id, record) = (record.intent.id.clone(), Arc::new(record));
         files::store_volatile(&self.paths.sandbox(&id), &record)?;
         let mut linux = Linux::new(&self.paths);

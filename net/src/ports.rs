@@ -267,6 +267,7 @@ mod tests {
                 closed: false,
                 alone: false,
                 first: true,
+                dns_redirect: crate::state::DnsRedirect::Stateless,
             }
             .into(),
         );

@@ -42,6 +42,19 @@ pub(crate) struct SandboxRecord {
     /// It was connected once only: the kernel has nothing of it that this does not say, whatever was killed.
     #[serde(default)]
     pub(crate) first: bool,
+    #[serde(default)]
+    pub(crate) dns_redirect: DnsRedirect,
+}
+
+/// How a container's questions for names may be led to their port.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum DnsRedirect {
+    /// By NAT, for which the kernel tracks all of the container's connections.
+    #[default]
+    Translated,
+    /// Packet by packet. Newer kernels refuse that in a user namespace.
+    Stateless,
 }
 
 /// Firewall marks, by [`mark_key`].

@@ -10,14 +10,15 @@ use skep_common::files::load;
 use super::Net;
 use crate::diff::{self, Op};
 use crate::error::{Error, Result};
+use crate::files::Queue;
 use crate::ids::{NetworkId, SandboxId};
 use crate::intent::{DnsPorts, PublishedPort};
 use crate::linux::Linux;
-use crate::model::{Family, Place, Plan, Scope};
+use crate::model::{Family, Firewall, Place, Plan, Scope};
 use crate::netlink::route;
 use crate::nft::conntrack::Connection;
 use crate::results::Endpoint;
-use crate::state::{SandboxRecord, State};
+use crate::state::{DnsRedirect, SandboxRecord, State};
 use crate::{apply, files, names, plan, ports};
 
 impl Net {
@@ -26,11 +27,18 @@ impl Net {
     /// # Errors
     /// [`Error::SandboxNotFound`], or the kernel refuses.
     pub fn redirect_dns(&self, id: &SandboxId, ports: DnsPorts) -> Result<()> {
-        let _lock = self.paths.hold()?;
-        let mut record = self.record(id)?;
+        let (_locks, mut linux) = (self.paths.hold_after(Queue::Joining)?, Linux::new(&self.paths));
+        let before = self.record(id)?;
+        let mut record = SandboxRecord { dns_redirect: DnsRedirect::Stateless, ..before.clone() };
         record.intent.dns = Some(ports);
         Arc::make_mut(&mut record.sandbox).dns = Some(ports);
-        self.set_own_rules(&record, &mut Linux::new(&self.paths))
+        // A refusal takes the kernel some ten milliseconds, and an ordinary user is always in a user namespace.
+        if self.uplink.is_some() || self.set_own_rules(&before, &record, &mut linux).is_err() {
+            record.dns_redirect = DnsRedirect::Translated;
+            self.set_own_rules(&before, &record, &mut linux)?;
+        }
+        // Only now: nobody could repair by a record that the kernel refuses.
+        files::store_volatile(&self.paths.sandbox(id), &record)
     }
 
     /// Leads other published ports of the routing mesh to a container by its leg on `network`. Connections go on; senders over
@@ -46,7 +54,8 @@ impl Net {
             for leg in record.intent.endpoints.iter_mut().filter(|leg| leg.network.id() == network) {
                 leg.published = ports.to_vec();
             }
-            self.set_own_rules(&record, &mut linux)?;
+            files::store_volatile(&self.paths.sandbox(id), &record)?;
+            self.set_own_rules(&before, &record, &mut linux)?;
             // The host leads to tasks of its own without the balancer.
             let (state, mut desired) = (self.state()?, Plan::default());
             let known = self.known(&state, Some(&before), &record);
@@ -65,16 +74,17 @@ impl Net {
         load(&self.paths.sandbox(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
     }
 
-    /// Stores a record, and sets the rules in its container's namespace by it.
-    fn set_own_rules(&self, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
-        files::store_volatile(&self.paths.sandbox(&record.intent.id), record)?;
+    /// Sets the rules in a container's namespace by its `record`; only what differs, if they are as it was `before`.
+    fn set_own_rules(&self, before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
         // Other containers have no part in them.
         let state = State { node: self.node()?, ..State::default() };
         let place = Place::Named(names::sandbox_namespace(&record.intent.id));
-        let ipv4 = plan::sandbox_firewall(&state, record).and_then(|firewall| firewall.ruleset).unwrap_or_default();
-        let ipv6 = plan::sandbox_firewall_ipv6(&state, record).and_then(|firewall| firewall.ruleset);
-        let set = |ruleset| Op::SetFirewall { place: place.clone(), ruleset, before: None };
-        let ops: Vec<Op> = std::iter::once(ipv4).chain(ipv6).map(set).collect();
+        let set = |of: fn(&State, &SandboxRecord) -> Option<Firewall>| {
+            let ruleset = of(&state, record)?.ruleset?;
+            let before = of(&state, before).and_then(|firewall| firewall.ruleset).filter(|before| *before != ruleset);
+            Some(Op::SetFirewall { place: place.clone(), ruleset, before })
+        };
+        let ops: Vec<Op> = set(plan::sandbox_firewall).into_iter().chain(set(plan::sandbox_firewall_ipv6)).collect();
         apply::up(linux, &ops)
     }
 }

@@ -5,7 +5,9 @@
 
 use skep_common::PortProtocol;
 
-use super::ruleset::{Base, Chain, Data, Expression, Key, Map, Rule, TimeOut, Value, Verdict, port_word};
+use super::ruleset::{
+    Base, Chain, Data, Expression, Key, Map, Rule, TRANSPORT_HEADER, TimeOut, Value, Verdict, port_word,
+};
 use crate::model::{Family, Layer};
 use crate::netlink::Message;
 use crate::netlink::wire::{Attribute, Attributes};
@@ -372,7 +374,7 @@ fn name(expression: &Expression) -> &'static str {
         Expression::SetTimeOut(_) => "objref",
         Expression::DestinationType { .. } => "fib",
         Expression::Route { .. } => "rt",
-        Expression::Payload { .. } => "payload",
+        Expression::Payload { .. } | Expression::SetPort { .. } => "payload",
         Expression::Compare { .. } => "cmp",
         Expression::Mask { .. } => "bitwise",
         Expression::Immediate { .. } | Expression::Verdict(_) => "immediate",
@@ -385,6 +387,14 @@ fn name(expression: &Expression) -> &'static str {
         | Expression::VerdictMap { .. } => "lookup",
         Expression::Dnat { .. } | Expression::Snat { .. } => "nat",
         Expression::Masquerade => "masq",
+    }
+}
+
+/// Base, offset, length, source, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`: by that the kernel finds the checksum itself, and leaves a
+/// datagram without one so.
+fn put_port(data: &mut Message, offset: u32) {
+    for (kind, value) in [(2, TRANSPORT_HEADER), (3, offset), (4, 2), (5, FIRST_WORD), (8, 1)] {
+        data.u32_be(kind, value);
     }
 }
 
@@ -421,6 +431,7 @@ fn put(data: &mut Message, expression: &Expression, maps: &[Map]) {
                 data.u32_be(kind, value);
             }
         }
+        Expression::SetPort { offset } => put_port(data, *offset),
         Expression::Compare { equal, value } => {
             data.u32_be(1, FIRST_WORD);
             data.u32_be(2, u32::from(!equal));

@@ -171,6 +171,8 @@ pub(crate) enum Expression {
     PortInMap { map: String },
     /// Loads something about the packet's route.
     Route { key: u32, word: u32 },
+    /// Writes word 0 over the port at this offset of TCP's or UDP's header, and mends the checksum.
+    SetPort { offset: u32 },
 }
 
 /// `NFT_META_MARK` and its kin, linux/netfilter/nf_tables.h.
@@ -515,7 +517,7 @@ pub(crate) fn load_protocol(word: u32) -> Expression {
 
 /// Loads the destination port.
 pub(crate) fn load_destination_port(word: u32) -> Expression {
-    Expression::Payload { base: TRANSPORT_HEADER, offset: 2, length: 2, word }
+    Expression::Payload { base: TRANSPORT_HEADER, offset: DESTINATION_PORT, length: 2, word }
 }
 
 /// `meta l4proto PROTOCOL`.
@@ -541,6 +543,20 @@ pub(crate) fn restore_mark() -> Rule {
 /// `th dport PORT`.
 pub(crate) fn destination_port(port: u16) -> Rule {
     vec![load_destination_port(0), Expression::Compare { equal: true, value: port.to_be_bytes().to_vec() }]
+}
+
+/// Where the ports are in the headers of TCP and UDP.
+pub(crate) const SOURCE_PORT: u32 = 0;
+pub(crate) const DESTINATION_PORT: u32 = 2;
+
+/// `th sport FROM th sport set TO`, or the same with `dport`: in this packet alone.
+pub(crate) fn replace_port(offset: u32, from: u16, to: u16) -> Rule {
+    vec![
+        Expression::Payload { base: TRANSPORT_HEADER, offset, length: 2, word: 0 },
+        Expression::Compare { equal: true, value: from.to_be_bytes().to_vec() },
+        Expression::Immediate { word: 0, value: to.to_be_bytes().to_vec() },
+        Expression::SetPort { offset },
+    ]
 }
 
 /// `udp dport PORT @th,96,32 VNI`: a frame of an overlay on its way between nodes (RFC 7348, section 5).

@@ -10,6 +10,7 @@ pub(crate) mod names_of;
 mod near;
 mod node;
 mod residents;
+mod resolver;
 mod sandbox;
 mod share;
 mod strangers;

@@ -164,6 +164,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
             closed: false,
             alone: false,
             first: true,
+            dns_redirect: crate::state::DnsRedirect::Stateless,
         };
         state.sandboxes.insert(record.intent.id.clone(), record.into());
     }

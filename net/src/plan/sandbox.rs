@@ -6,17 +6,16 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::PortProtocol;
 
-use super::{End, look_at, mesh, namespace_basics, veth, ways_to_subnets};
+use super::{End, look_at, mesh, namespace_basics, resolver, veth, ways_to_subnets};
 use crate::error::Result;
 use crate::ids::SandboxId;
 use crate::intent::EndpointIntent;
 use crate::model::{Family, Firewall, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Space};
-use crate::nft::ruleset::{self, rule};
-use crate::nft::{Chain, Data, Hook, Key, Map, Ruleset};
+use crate::nft::{Data, Key, Map, Ruleset, ruleset};
 use crate::options::GatewayMode;
 use crate::results::{Endpoint, Ipv6Leg};
 use crate::router::{FORWARDING, FORWARDING_IPV6};
-use crate::state::{SandboxRecord, State};
+use crate::state::{DnsRedirect, SandboxRecord, State};
 use crate::store::{NetworkDefinition, NetworkDriver};
 use crate::{ipv6, names, sysctl};
 
@@ -276,20 +275,11 @@ pub(crate) fn bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan
 /// The rules inside a sandbox: its DNS, and what of the routing mesh reaches it.
 pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset::default();
-    if let Some(dns) = record.intent.dns {
-        let resolver = Ipv4Net::from(names::RESOLVER);
-        let to = |protocol, port| {
-            rule([
-                ruleset::destination(resolver),
-                ruleset::protocol(protocol),
-                ruleset::destination_port(53),
-                ruleset::dnat(names::RESOLVER.into(), port),
-            ])
-        };
-        let rules = vec![to(PortProtocol::Udp, dns.udp), to(PortProtocol::Tcp, dns.tcp)];
-        ruleset.chains.push(Chain::base("dns", "nat", Hook::Output, -100, rules));
-    }
-    if let Some(leg) = mesh::leg(state, record) {
+    let on_mesh = mesh::leg(state, record);
+    // The mesh has all connections tracked anyway, and then NAT is the cheaper: it sees only their first packets.
+    let way = if on_mesh.is_some() { DnsRedirect::Translated } else { record.dns_redirect };
+    ruleset.chains.extend(record.intent.dns.into_iter().flat_map(|ports| resolver::chains(ports, way)));
+    if let Some(leg) = on_mesh {
         mesh::rules(record, leg, &mut ruleset);
     }
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))

@@ -183,6 +183,7 @@ fn resolved(state: &State, intent: &SandboxIntent) -> SandboxRecord {
         closed: false,
         alone: false,
         first: true,
+        dns_redirect: crate::state::DnsRedirect::Stateless,
     }
 }
 

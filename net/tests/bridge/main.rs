@@ -5,6 +5,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod datagrams;
+mod resolver;
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
@@ -14,8 +15,7 @@ use common::{
     run, until_links_are_gone,
 };
 use skep_net::{
-    DnsPorts, EndpointIntent, Error, Ipv6Pool, NetworkDriver, NetworkId, NetworkRef, NetworkSpec, SandboxIntent,
-    in_namespace,
+    EndpointIntent, Error, Ipv6Pool, NetworkDriver, NetworkId, NetworkRef, NetworkSpec, SandboxIntent, in_namespace,
 };
 
 #[test]
@@ -472,38 +472,6 @@ fn a_failed_connect_leaves_nothing() {
         std::fs::remove_file(machine.net.paths().run_root.join(format!("net/sandboxes/{}.json", id(3)))).unwrap();
         machine.net.disconnect(&id(3)).unwrap();
         assert_eq!(machine.namespaces(), Vec::<String>::new());
-    });
-}
-
-#[test]
-fn dns_is_led_to_the_resolvers_ports() {
-    on_a_host(|| {
-        let machine = Machine::new();
-        let sandbox = machine.net.connect(&container(&machine, 1, "bridge")).unwrap();
-        let resolver = Ipv4Addr::new(127, 0, 0, 11);
-        let (udp, tcp) = in_namespace(&sandbox.namespace, || {
-            (std::net::UdpSocket::bind((resolver, 0)).unwrap(), TcpListener::bind((resolver, 0)).unwrap())
-        })
-        .unwrap();
-        let ports = DnsPorts { udp: udp.local_addr().unwrap().port(), tcp: tcp.local_addr().unwrap().port() };
-        machine.net.redirect_dns(&id(1), ports).unwrap();
-        assert_eq!(machine.net.sandbox(&id(1)).unwrap().unwrap().dns, Some(ports));
-        in_namespace(&sandbox.namespace, || {
-            let client = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-            client.connect((resolver, 53)).unwrap();
-            client.send(b"question").unwrap();
-            let mut octets = [0; 16];
-            let (length, peer) = udp.recv_from(&mut octets).unwrap();
-            assert_eq!(&octets[..length], b"question");
-            udp.send_to(b"answer", peer).unwrap();
-            assert_eq!(client.recv(&mut octets).unwrap(), 6);
-            std::net::TcpStream::connect((resolver, 53)).unwrap();
-            tcp.accept().unwrap();
-        })
-        .unwrap();
-        // Connecting again, without saying where, keeps it.
-        machine.net.connect(&container(&machine, 1, "bridge")).unwrap();
-        assert_eq!(machine.net.sandbox(&id(1)).unwrap().unwrap().dns, Some(ports));
     });
 }
 

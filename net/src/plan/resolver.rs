@@ -1,0 +1,37 @@
+//! How 127.0.0.11:53 leads to the ports at which a container's names are answered. Port 53 itself is left to its own programs.
+
+use skep_common::PortProtocol;
+
+use crate::intent::DnsPorts;
+use crate::names::RESOLVER;
+use crate::nft::ruleset::{self, DESTINATION_PORT, SOURCE_PORT, replace_port, rule};
+use crate::nft::{Chain, Hook, Rule};
+use crate::state::DnsRedirect;
+
+const PORT: u16 = 53;
+/// Rules of the container's own see what they would with NAT: connections to port 53, and in their filters the true port.
+const AFTER_NAT: i32 = -99;
+const BEFORE_TRACKING: i32 = -300;
+
+/// The chains that do so.
+pub(super) fn chains(ports: DnsPorts, way: DnsRedirect) -> Vec<Chain> {
+    let resolver = RESOLVER.into();
+    let each = |is_resolver: Rule, lead: &dyn Fn(u16) -> Rule| {
+        let of = |(protocol, port)| rule([is_resolver.clone(), ruleset::protocol(protocol), lead(port)]);
+        [(PortProtocol::Udp, ports.udp), (PortProtocol::Tcp, ports.tcp)].map(of).to_vec()
+    };
+    match way {
+        DnsRedirect::Translated => {
+            let lead = |port| rule([ruleset::destination_port(PORT), ruleset::dnat(resolver, port)]);
+            vec![Chain::base("dns", "nat", Hook::Output, -100, each(ruleset::destination(resolver), &lead))]
+        }
+        DnsRedirect::Stateless => {
+            let questions = each(ruleset::destination(resolver), &|port| replace_port(DESTINATION_PORT, PORT, port));
+            let answers = each(ruleset::source(resolver), &|port| replace_port(SOURCE_PORT, port, PORT));
+            vec![
+                Chain::base("dns-questions", "filter", Hook::Output, AFTER_NAT, questions),
+                Chain::base("dns-answers", "filter", Hook::Output, BEFORE_TRACKING, answers),
+            ]
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! 127.0.0.11:53 leads to the ports at which a container's names are answered.
+
+use std::fs::File;
+use std::io::Read;
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use skep_net::{DnsPorts, in_namespace};
+use socket2::SockRef;
+
+use super::common::{Machine, container, id, inside, on_a_host};
+
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+const PORTS: DnsPorts = DnsPorts { udp: 5301, tcp: 5302 };
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// The namespace of a container whose questions are led on.
+fn redirected(machine: &Machine) -> PathBuf {
+    machine.net.connect(&container(machine, 1, "bridge")).unwrap();
+    machine.net.redirect_dns(&id(1), PORTS).unwrap();
+    // Connecting again, without saying where, keeps it.
+    let sandbox = machine.net.connect(&container(machine, 1, "bridge")).unwrap();
+    assert_eq!(sandbox.dns, Some(PORTS));
+    sandbox.namespace
+}
+
+/// Asks over both protocols, beside a name server of the container's own.
+fn exchange(namespace: &Path) {
+    in_namespace(namespace, || {
+        let _own = (UdpSocket::bind("0.0.0.0:53").unwrap(), TcpListener::bind("0.0.0.0:53").unwrap());
+        let [server, client] =
+            [(RESOLVER, PORTS.udp), (Ipv4Addr::UNSPECIFIED, 0)].map(|at| UdpSocket::bind(at).unwrap());
+        client.connect((RESOLVER, 53)).unwrap();
+        for socket in [&server, &client] {
+            socket.set_read_timeout(Some(LIMIT)).unwrap();
+        }
+        // Only of a datagram that is sent in parts is the checksum made, and checked.
+        SockRef::from(&client).send_with_flags(b"in parts: ", nix::libc::MSG_MORE).unwrap();
+        for question in ["in parts: who?", "who?"] {
+            let mut octets = [0; 16];
+            client.send(b"who?").unwrap();
+            let (length, peer) = server.recv_from(&mut octets).unwrap();
+            assert_eq!(&octets[..length], question.as_bytes());
+            server.send_to(b"answer", peer).unwrap();
+            assert_eq!(client.recv(&mut octets).unwrap(), 6);
+        }
+        let listener = TcpListener::bind((RESOLVER, PORTS.tcp)).unwrap();
+        let _stream = TcpStream::connect_timeout(&(RESOLVER, 53).into(), LIMIT).unwrap();
+        SockRef::from(&listener).set_read_timeout(Some(LIMIT)).unwrap();
+        listener.accept().unwrap();
+    })
+    .unwrap();
+}
+
+#[test]
+fn no_connection_is_tracked_for_the_sake_of_names() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let namespace = redirected(&machine);
+        exchange(&namespace);
+        assert_eq!(inside(&namespace, "conntrack", &["--count"]).trim(), "0");
+    });
+}
+
+#[test]
+fn answers_belong_to_their_questions_for_a_containers_own_firewall() {
+    on_a_host(|| {
+        let machine = Machine::new();
+        let namespace = redirected(&machine);
+        for hook in ["input", "output"] {
+            let rules = "ct state established accept; ct state new ip daddr 127.0.0.11 th dport != 53 accept; drop";
+            let table =
+                format!("table ip own {{ chain on-{hook} {{ type filter hook {hook} priority 0; {rules}; }}; }}");
+            inside(&namespace, "nft", &[&table]);
+        }
+        exchange(&namespace);
+    });
+}
+
+#[test]
+fn names_are_asked_for_in_a_user_namespace() {
+    on_a_host(|| {
+        let (machine, mut unshare) = (Machine::new(), Command::new("unshare"));
+        unshare.args(["-U", "-n", "sh", "-c", "echo; cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut holder = unshare.spawn().unwrap();
+        holder.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let namespace = File::open(format!("/proc/{}/ns/net", holder.id())).unwrap();
+        for map in ["uid_map", "gid_map"] {
+            std::fs::write(format!("/proc/{}/{map}", holder.id()), "0 0 4294967295").unwrap();
+        }
+        holder.wait().unwrap();
+        machine.net.provide_namespace(&id(1), || Ok(namespace.into())).unwrap();
+        exchange(&redirected(&machine));
+    });
+}
