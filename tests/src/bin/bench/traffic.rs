@@ -309,7 +309,31 @@ fn tunnels(lab: &Lab, rounds: usize) -> Result<()> {
     );
     let [of_rate, of_latency] = parts(bridged);
     println!("by hand, behind a veth and a bridge: {of_rate}, and {of_latency}");
+    let mut work: [Vec<f64>; 3] = Default::default();
+    for _ in 0..rounds * TURNS * TURNS {
+        for (times, (server, client, address)) in work.iter_mut().zip(&ways) {
+            times.push(there_and_back(server, client, *address)?);
+        }
+    }
+    let [overlay, bridged] = [1, 2].map(|way| Part::of(&work[way], &work[0]));
+    println!(
+        "there and back where nobody has to be woken: the overlay {overlay}, by hand behind a veth and a bridge {bridged}"
+    );
     Ok(())
+}
+
+/// Seconds for some round trips of which one thread has both ends. That is the kernel's work on the way and nothing else: it differs by
+/// a hundredth from turn to turn, where two threads differ by a tenth.
+fn there_and_back(server: &Namespace, client: &Namespace, address: Ipv4Addr) -> Result<f64> {
+    let listener = server.inside(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+    let to = SocketAddr::from((address, listener.local_addr()?.port()));
+    let asking = client.inside(move || Ok(TcpStream::connect_timeout(&to, LIMIT)?))?;
+    let (answering, begun) = (listener.accept()?.0, Instant::now());
+    for (mut from, mut to) in [(&asking, &answering), (&answering, &asking)].repeat(200) {
+        from.write_all(b"?")?;
+        to.read_exact(&mut [0])?;
+    }
+    Ok(begun.elapsed().as_secs_f64())
 }
 
 /// The least that it takes for containers to share a tunnel, without any rule. Returns where this node's container is, whose
