@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::model::{TaskId, TaskStatus};
+use crate::model::{TaskId, TaskState, TaskStatus};
 
 /// Statuses on their way to the leader.
 #[derive(Debug, Default)]
@@ -52,6 +52,13 @@ impl Reporter {
         })
     }
 
+    /// Returns when no task is being started. Until then there is more to tell soon.
+    pub(super) async fn settled(&self) {
+        while self.with(|tasks| tasks.values().any(|entry| entry.status.state == TaskState::Starting)) {
+            self.arrived.notified().await;
+        }
+    }
+
     /// The leader took these.
     pub(super) fn taken(&self, reports: &[(TaskId, TaskStatus)]) {
         self.with(|tasks| {
@@ -78,8 +85,9 @@ impl Reporter {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
-    use crate::model::TaskState;
 
     #[test]
     fn what_changed_while_it_was_sent_is_sent_again() {
@@ -93,5 +101,19 @@ mod tests {
         assert_eq!(reporter.waiting().iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["a"]);
         reporter.send_all_again();
         assert_eq!(reporter.waiting().len(), 2);
+    }
+
+    #[test]
+    fn news_is_collected_until_the_last_start_has_ended() {
+        let reporter = Reporter::default();
+        let report = |task: &str, state| reporter.report(&task.into(), TaskStatus { state, ..TaskStatus::default() });
+        report("a", TaskState::Starting);
+        report("b", TaskState::Starting);
+        report("held", TaskState::Ready);
+        let mut settled = Box::pin(reporter.settled());
+        report("a", TaskState::Running);
+        assert_eq!((&mut settled).now_or_never(), None);
+        report("b", TaskState::Failed);
+        assert_eq!(settled.now_or_never(), Some(()));
     }
 }

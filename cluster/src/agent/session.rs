@@ -43,6 +43,8 @@ const COMMITTED_MS: u64 = 30_000;
 const FAREWELL_MS: u64 = 300;
 /// A heartbeat is not sent more often, whatever the managers say.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
+/// From one report to the next while tasks are being started. The end of the last start is told at once.
+const REPORT_PAUSE: Duration = Duration::from_millis(50);
 /// A heartbeat waits no longer for what is to be told with it.
 const REPORT_PATIENCE: Duration = Duration::from_secs(1);
 /// Statuses in one call.
@@ -272,12 +274,14 @@ async fn report(
     session_id: String,
     reporter: &Reporter,
 ) -> SessionError {
+    let clock = &config.surroundings.clock;
     loop {
         let waiting = reporter.waiting();
         if waiting.is_empty() {
             reporter.arrived.notified().await;
             continue;
         }
+        let next = clock.instant() + REPORT_PAUSE;
         for reports in waiting.chunks(REPORT_MAX) {
             let updates = reports.iter().map(written).collect();
             let request = UpdateTaskStatusRequest { session_id: session_id.clone(), updates };
@@ -286,6 +290,7 @@ async fn report(
                 Err(error) => return error,
             }
         }
+        let _ = clock.limit(next.saturating_duration_since(clock.instant()), reporter.settled()).await;
     }
 }
 

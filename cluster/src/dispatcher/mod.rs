@@ -336,7 +336,7 @@ impl Shared {
         let (clock, mut pacing) = (&self.surroundings.clock, Pacing::default());
         loop {
             self.reports.arrived.notified().await;
-            let wait = pacing.wait(&self.store.view(), clock.instant());
+            let wait = pacing.wait_for_nodes(&self.store.view(), clock.instant());
             clock.sleep(wait).await;
             self.reports.flush(self.store.as_ref(), self.surroundings.clock.as_ref()).await;
         }

@@ -30,11 +30,19 @@ impl Pacing {
         let has_paused = self.last.replace(now).is_none_or(|last| now.saturating_duration_since(last) >= PAUSE);
         if self.haste.takes(view, now, has_paused) { SOON_WAIT } else { WAIT }
     }
+
+    /// The same for what nodes report. None tells more before it is answered, so few nodes are not worth a long wait.
+    pub(super) fn wait_for_nodes(&mut self, view: &View, now: Instant) -> Duration {
+        let nodes = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
+        self.wait(view, now).min(SOON_WAIT.saturating_mul(nodes))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::Node;
+    use crate::store::{MemoryStore, Store, create};
 
     #[test]
     fn little_news_is_passed_on_soon_and_much_together() {
@@ -43,5 +51,17 @@ mod tests {
         assert!((0..8).all(|turn| at(turn * 10) == SOON_WAIT));
         assert_eq!((at(80), at(130), at(629)), (WAIT, WAIT, WAIT));
         assert_eq!(at(1129), SOON_WAIT);
+    }
+
+    #[tokio::test]
+    async fn the_fewer_nodes_there_are_the_less_they_wait_for_each_other() {
+        let (store, now, mut pacing) = (MemoryStore::new(), Instant::now(), Pacing::default());
+        (0..SOON).for_each(|_| _ = pacing.wait(&store.view(), now));
+        let mut waits = Vec::new();
+        for number in 0..20 {
+            store.propose(vec![create(Node { id: format!("n{number}").into(), ..Node::default() })]).await.unwrap();
+            waits.push(pacing.wait_for_nodes(&store.view(), now).as_millis());
+        }
+        assert_eq!([waits[0], waits[2], waits[19]], [5, 15, 50]);
     }
 }
