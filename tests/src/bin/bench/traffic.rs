@@ -406,6 +406,8 @@ fn stream(server: &Namespace, client: &Namespace, address: Ipv4Addr) -> Result<(
 /// One container asks one task, by its service's address and by its own.
 fn virtual_address(node: &Node, rounds: usize) -> Result<()> {
     let (client, mut ways) = (namespace_of(node, "end"), Vec::new());
+    // Its own ports would be used up within seconds, whomever it asks.
+    tool(&client, "sysctl -w net.ipv4.tcp_max_tw_buckets=1000")?;
     for name in ["tasks.web", "web"] {
         let address = swarm::lookup(node, "end", name).pop().with_context(|| format!("{name} is not known"))?;
         ways.push(Way::new(name, &client, (address, 80), [None, None]));
