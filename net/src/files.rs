@@ -23,7 +23,8 @@
 //! ```
 //!
 //! Invariants: a file is replaced by rename, never edited; it is written before the kernel is
-//! changed, so that after a kill at any instruction the next command finds what to repair.
+//! changed, so that after a kill at any instruction the next command finds what to repair. Only where a
+//! container's names are answered is written afterwards: that depends on what the kernel takes.
 
 use std::fs;
 use std::io;

@@ -2,7 +2,7 @@
 //!
 //! Called by `runtime` (connect, disconnect, redirect_dns, gc), by the swarm agent (apply_node,
 //! teardown_node) and by `cli` (inspect, diagnose). All calls block; an async caller uses
-//! `spawn_blocking`. Invariant: intents are on disk before the kernel changes, and every change is
+//! `spawn_blocking`. Invariant: intents are on disk before the kernel changes (but for `redirect_dns`), and every change is
 //! made under one lock, so each call finds the kernel as the intents say, or makes it so; who only adds or takes out his
 //! [`Share`] leaves the rest to the agent's look. Outside of the lock happens only what
 //! concerns nobody else: an empty namespace comes before, and afterwards firewalld is asked, which may take its time, and the
