@@ -16,6 +16,7 @@ use crate::intent::{DnsPorts, PublishedPort};
 use crate::linux::Linux;
 use crate::model::{Family, Firewall, Place, Plan, Scope};
 use crate::netlink::route;
+use crate::netlink::socket::errno;
 use crate::nft::conntrack::Connection;
 use crate::results::Endpoint;
 use crate::state::{DnsRedirect, SandboxRecord, State};
@@ -33,7 +34,7 @@ impl Net {
         record.intent.dns = Some(ports);
         Arc::make_mut(&mut record.sandbox).dns = Some(ports);
         // A refusal takes the kernel some ten milliseconds, and an ordinary user is always in a user namespace.
-        if self.uplink.is_some() || self.set_own_rules(&before, &record, &mut linux).is_err() {
+        if self.uplink.is_some() || needs_nat(id, self.set_own_rules(&before, &record, &mut linux))? {
             record.dns_redirect = DnsRedirect::Translated;
             self.set_own_rules(&before, &record, &mut linux)?;
         }
@@ -86,6 +87,19 @@ impl Net {
         };
         let ops: Vec<Op> = set(plan::sandbox_firewall).into_iter().chain(set(plan::sandbox_firewall_ipv6)).collect();
         apply::up(linux, &ops)
+    }
+}
+
+/// Whether the kernel has refused to rewrite ports: in a user namespace (EPERM), or at all. Any other failure stays one.
+fn needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
+    match tried {
+        Err(Error::Firewall { source, .. })
+            if matches!(errno(&source), Some(nix::libc::EPERM | nix::libc::EOPNOTSUPP)) =>
+        {
+            tracing::info!(container.id = %id, %source, "the kernel rewrites no ports here: DNS is redirected by NAT");
+            Ok(true)
+        }
+        tried => tried.map(|()| false),
     }
 }
 
@@ -186,4 +200,24 @@ pub(crate) fn forget_overlooked(state: &State, linux: &mut Linux) {
 pub(super) fn over_udp<'a>(records: impl IntoIterator<Item = &'a SandboxRecord>) -> Vec<u16> {
     let ports = records.into_iter().flat_map(|record| &record.sandbox.ports);
     ports.filter(|port| port.protocol == PortProtocol::Udp).map(|port| port.host_port).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use nix::libc::{EAGAIN, EINVAL, ENOMEM, EOPNOTSUPP, EPERM};
+
+    use super::*;
+
+    #[test]
+    fn nat_makes_up_only_for_what_the_kernel_lacks() {
+        let id = SandboxId::new("web").unwrap();
+        let after = |number| {
+            let source = std::io::Error::from_raw_os_error(number);
+            needs_nat(&id, Err(Error::Firewall { place: String::new(), detail: String::new(), source })).ok()
+        };
+        assert!(!needs_nat(&id, Ok(())).unwrap());
+        assert_eq!([EPERM, EOPNOTSUPP].map(after), [Some(true); 2]);
+        assert_eq!([EAGAIN, EINVAL, ENOMEM].map(after), [None; 3]);
+    }
 }
