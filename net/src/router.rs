@@ -53,11 +53,12 @@ pub(crate) fn end(paths: &NetPaths, family: Family) {
     }
 }
 
-/// The settings by which single links forward. That of the machine overwrites them.
+/// The settings by which single links forward, and those that are yet to come. That of the machine overwrites them.
 fn forwarding_links(family: Family) -> Vec<String> {
     let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
     let links = host_link_names().unwrap_or_default();
-    let settings = links.iter().map(|link| format!("net/{part}/conf/{link}/forwarding"));
+    let links = links.iter().map(String::as_str).chain(["default"]);
+    let settings = links.map(|link| format!("net/{part}/conf/{link}/forwarding"));
     settings.filter(|setting| sysctl::read(setting).is_ok_and(|value| value.trim() == "1")).collect()
 }
 

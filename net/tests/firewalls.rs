@@ -205,14 +205,15 @@ fn after_its_last_container_a_machine_forwards_as_it_did_before() {
     on_a_host(|| {
         let machine = Machine::new();
         let read = |name: &str| std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap();
-        for (number, before) in [(1, "0\n"), (2, "1\n")] {
+        for (number, before, of_new) in [(1, "0\n", "0\n"), (2, "0\n", "1\n"), (3, "1\n", "1\n")] {
             std::fs::write("/proc/sys/net/ipv4/ip_forward", before).unwrap();
+            std::fs::write("/proc/sys/net/ipv4/conf/default/forwarding", of_new).unwrap();
             std::fs::write("/proc/sys/net/ipv4/conf/lo/forwarding", "1").unwrap();
             machine.net.connect(&container(&machine, number, "bridge")).unwrap();
             assert_eq!(read("ip_forward"), "1\n");
             machine.net.disconnect(&common::id(number)).unwrap();
             assert_eq!(["ip_forward", "conf/all/accept_redirects"].map(read), [before, "0\n"]);
-            assert_eq!(["conf/default/forwarding", "conf/lo/forwarding"].map(read), [before, "1\n"]);
+            assert_eq!(["conf/default/forwarding", "conf/lo/forwarding"].map(read), [of_new, "1\n"]);
             assert!(machine.net.diagnose().unwrap().iter().all(|finding| !finding.problem.contains("ip_forward")));
         }
     });
