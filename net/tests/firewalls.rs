@@ -85,8 +85,10 @@ fn ufw_closes_the_machine_and_lets_containers_through() {
         let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
         let web = common::connect_web(&machine, "bridge", None).namespace;
         let _servers = [common::Server::start(&web, 80, "web"), common::Server::start(&outside.path, 80, "far")];
-        let asker = in_namespace(&outside.path, || sender([192_u8, 0, 2, 1], 99)).unwrap();
+        // Two of them: ufw lets through who has been answered before.
+        let [early, asker] = [(); 2].map(|()| in_namespace(&outside.path, || sender([192_u8, 0, 2, 1], 99)).unwrap());
         let of_machine = common::udp::socket(99);
+        assert!(soon_echoes(&early, &of_machine));
         for words in ["--force enable", "reload"] {
             run("sh", &["-c", ufw, &own, words]);
             machine.net.restore_rules();
