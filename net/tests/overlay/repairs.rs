@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
-use skep_net::{NodeIntent, in_namespace};
+use skep_common::files::FileLock;
+use skep_net::{DnsPorts, Error, Net, NodeIntent, in_namespace};
 
-use super::common::{ask, ask_patiently, inside, on_a_host};
+use super::common::{ask, ask_patiently, id, inside, on_a_host};
 use super::{
     APP, TASKS, Task, app, apply, connect, connect_task, half_each, intent, leave_quietly, running, serve, spread, wire,
 };
@@ -241,5 +242,30 @@ fn connections_go_with_a_backend_that_has_drained_whatever_else_happens() {
             assert_eq!(ended, Some(Err(ErrorKind::ConnectionReset)), "{fails_at_first}");
         }
         leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_node_that_halts_gives_a_stuck_lock_up_before_others_do() {
+    on_a_host(|| {
+        let (_machine, nodes, _tasks) = running();
+        let node = &nodes[0];
+        let wanted = intent(&nodes, node, &TASKS);
+        let has_changed = || node.run(|net| net.apply_node(&wanted)).unwrap().operations > 0;
+        let locks = node.path.with_file_name("run").join("net");
+        let stuck = FileLock::exclusive(&locks.join(".lock")).unwrap();
+        std::thread::scope(|scope| {
+            let earlier = scope.spawn(|| node.run(|net| net.redirect_dns(&id(99), DnsPorts { udp: 1, tcp: 1 })));
+            while FileLock::attempt(&locks.join(".waiting")).unwrap().is_some() && !earlier.is_finished() {
+                std::thread::yield_now();
+            }
+            node.run(Net::pass_over_own_tasks);
+            drop(stuck);
+            let outcome = earlier.join().unwrap();
+            assert!(matches!(outcome, Err(Error::SandboxNotFound { .. })), "he has had no turn: {outcome:?}");
+        });
+        assert!(!has_changed());
+        node.run(Net::pass_over_own_tasks);
+        assert!(has_changed());
     });
 }
