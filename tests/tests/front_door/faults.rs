@@ -46,6 +46,10 @@ fn a_worker_loses_its_agent_and_then_its_cable() {
     // Without its cable: the tasks run elsewhere; when it is back, the old ones go.
     three.partition().unwrap();
     wait_status(one, "node3", "Down");
+    wait_until(Duration::from_secs(30), "the doctor to miss no node that is down", || {
+        let said = one.skep(&["network", "doctor"]).stdout;
+        (said.contains("node1:") && !said.contains("does not answer")).then_some(()).ok_or(said)
+    });
     let elsewhere = || {
         let nodes: BTreeSet<String> = running(one, "web").into_iter().map(|task| task.node).collect();
         let enough = running(one, "web").len() == 3 && !nodes.contains("node3");

@@ -707,8 +707,8 @@ fn a_doctor_says_what_is_wrong_on_which_node_and_puts_it_right() {
     assert!(swarm::fetch(one, two, 8080, "/").unwrap().contains(&welcome("latest")));
 
     two.partition().unwrap();
-    let said = wrong(one);
-    assert!(said.contains(&format!("node {} does not answer through the tunnel", two.address)), "{said}");
+    let said = wrong(two);
+    assert!(said.contains(&format!("node {} does not answer through the tunnel", one.address)), "{said}");
     two.heal().unwrap();
     two.start_agent().unwrap();
     one.skep(&["service", "rm", "web"]).ok();

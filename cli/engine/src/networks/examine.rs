@@ -19,6 +19,8 @@ use crate::swarm::Swarm;
 
 /// What a node has to look at itself: it asks all others, and waits for those that do not answer.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// What the managers have to tell who is down: a doctor is needed most where they do not answer.
+const MANAGERS_PATIENCE: Duration = Duration::from_secs(3);
 
 /// What was found on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +39,15 @@ impl Engine {
     /// The kernel or the state on disk cannot be read.
     pub fn examine_network(&self, repair: bool) -> Result<Examined> {
         Ok(Examined { node: hostname(), findings: self.runtime()?.examine_network(repair)? })
+    }
+
+    /// Leaves out the tunnels to nodes that are down, as far as this node can learn of them: a worker cannot.
+    pub async fn excuse_nodes_down(&self, examined: &mut Examined) {
+        let asked = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
+        if let Ok(Some(listed)) = tokio::time::timeout(MANAGERS_PATIENCE, asked).await {
+            let nodes: Vec<Node> = listed.nodes.into_iter().map(Node::from).collect();
+            excuse_silence(std::slice::from_mut(examined), &nodes);
+        }
     }
 
     /// What is wrong with the firewall and the limits of this machine, whatever runs on it. Blocks.

@@ -12,10 +12,21 @@ use crate::format::output::{self, List};
 /// `network doctor`: ends with 1 if something is wrong, and was not put right.
 pub(crate) fn run(node: &Node, args: &Doctor) -> Result<i32> {
     let examined = match args.all_nodes {
-        false => vec![node.engine().examine_network(args.repair)?],
+        false => vec![examine_here(node, args.repair)?],
         true => context::block_on(async { Ok(node.engine().swarm().await?.examine_networks(args.repair).await?) })?,
     };
     report(&examined, args.format.as_deref())
+}
+
+fn examine_here(node: &Node, repair: bool) -> Result<Examined> {
+    let mut examined = node.engine().examine_network(repair)?;
+    if examined.findings.iter().any(|finding| finding.silent_node.is_some()) {
+        context::block_on(async {
+            node.engine().excuse_nodes_down(&mut examined).await;
+            Ok(())
+        })?;
+    }
+    Ok(examined)
 }
 
 /// `system check`: ends with 1 if something is found.
