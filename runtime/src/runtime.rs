@@ -19,6 +19,7 @@ use crate::error::{DisplayChain, Error, Result};
 use crate::files::{self, FileLock};
 use crate::kernel::cgroup::{self, Hierarchy};
 use crate::lifecycle::docker_settings::address_pools;
+use crate::lifecycle::heal::unhealed;
 use crate::records::config::{ContainerRecord, MountPoint, MountType};
 use crate::records::list::Kept;
 use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
@@ -159,7 +160,15 @@ impl Runtime {
     /// [`Error::NoSuchContainer`], [`Error::AmbiguousId`].
     pub fn record(&self, name_or_id: &str) -> Result<(ContainerRecord, ContainerState)> {
         let id = self.resolve(name_or_id)?;
-        self.heal_one(&id)?;
+        if let Err(error) = self.heal_one(&id) {
+            if !matches!(&error, Error::File { source, .. } if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem)
+            {
+                return Err(error);
+            }
+            // That may last, and an agent has to learn that its task has ended.
+            let found = self.load(&id)?.map(|(record, state)| (record, unhealed(state)));
+            return found.filter(|(_, state)| !state.status.is_active()).ok_or(error);
+        }
         match self.load(&id)? {
             Some(found) => Ok(found),
             None => Err(Error::NoSuchContainer(name_or_id.to_owned())),

@@ -122,8 +122,9 @@ impl Runtime {
 
     /// A container that needs it, healed as far as can be; `None` when it is gone, half made, or damaged.
     fn load_healed(&self, id: &str) -> Option<ContainerSummary> {
-        if let Err(error) = self.heal_one(id) {
-            tracing::warn!(container.id = %id, error = %DisplayChain(&error), "not healed");
+        let healed = self.heal_one(id);
+        if let Err(error) = &healed {
+            tracing::warn!(container.id = %id, error = %DisplayChain(error), "not healed");
         }
         let record = match files::load::<ContainerRecord>(&self.paths(id).record()) {
             Ok(record) => record?,
@@ -133,6 +134,7 @@ impl Runtime {
             }
         };
         let state = match self.state(id) {
+            Ok(state) if healed.is_err() => unhealed(state?),
             Ok(state) => state?,
             Err(error) => {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "state not known");
@@ -505,6 +507,24 @@ impl Runtime {
             }
         }
         Ok(())
+    }
+}
+
+/// How a container stands that cannot be healed: without its processes it has ended, by the code that healing is going to give it.
+pub(crate) fn unhealed(state: ContainerState) -> ContainerState {
+    let rebooted = state.boot_id != skep_common::procfs::boot_id();
+    let lives = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
+    if lives || !state.status.is_active() {
+        return state;
+    }
+    ContainerState {
+        status: Status::Exited,
+        init: None,
+        shim: None,
+        exit_code: if rebooted { LOST } else { KILLED },
+        finished_at: Some(process::now()),
+        error: "how the container has ended could not be put on record".to_owned(),
+        ..state
     }
 }
 

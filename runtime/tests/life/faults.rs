@@ -26,6 +26,7 @@ pub(crate) const ALL: &[Case] = &[
     ("a_shim_that_is_held_answers_all_the_same", a_shim_that_is_held_answers_all_the_same),
     ("a_full_disk_keeps_no_container_from_ending", a_full_disk_keeps_no_container_from_ending),
     ("a_killed_shim_is_followed_by_another_where_the_policy_says_so", a_killed_shim_is_followed_by_another),
+    ("an_end_is_seen_on_a_read_only_disk", an_end_is_seen_on_a_read_only_disk),
     ("nothing_keeps_a_container_from_ending", nothing_keeps_a_container_from_ending),
     ("whoever_waits_learns_of_a_killed_shim", whoever_waits_learns_of_a_killed_shim),
     ("an_attached_client_learns_of_a_killed_shim", an_attached_client_learns_of_a_killed_shim),
@@ -166,6 +167,25 @@ fn a_full_disk_keeps_no_container_from_ending(node: &Node) {
         node.runtime.remove(id, &RemoveOptions { force: true, volumes: true }).unwrap();
         assert!(!disk.path.join(id).exists());
     }
+}
+
+fn an_end_is_seen_on_a_read_only_disk(node: &Node) {
+    let id = node.run(&node.config(&["sleep", "1000"]));
+    let (state, directory) = (node.state(&id), node.runtime.roots().root.join("containers").join(&id));
+    let running = fs::read(directory.join("state.json")).unwrap();
+    kill(Pid::from_raw(state.init.unwrap().pid), Signal::SIGKILL).unwrap();
+    while state.shim.unwrap().is_alive() {
+        std::thread::yield_now();
+    }
+    // As if its shim could not write: that has mounts of its own.
+    fs::write(directory.join("state.json"), running).unwrap();
+    for more in [MsFlags::empty(), MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY] {
+        mount(Some(&directory), &directory, None::<&str>, MsFlags::MS_BIND | more, None::<&str>).unwrap();
+    }
+    let (listed, found) = (node.runtime.list(true), node.runtime.record(&id));
+    umount2(&directory, MntFlags::MNT_DETACH).unwrap();
+    assert_eq!([listed.unwrap()[0].state.status, found.unwrap().1.status], [Status::Exited; 2]);
+    assert_eq!(node.state(&id).status, Status::Exited);
 }
 
 fn a_killed_shim_is_followed_by_another(node: &Node) {
