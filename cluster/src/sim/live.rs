@@ -119,9 +119,17 @@ pub(super) struct Swarm {
 
 impl Swarm {
     pub(super) async fn new(nodes: usize) -> Self {
+        Self::with_heartbeat(nodes, 700_000_000).await
+    }
+
+    /// One without agents that gives up no session, however slow the test is that plays the node.
+    async fn patient() -> Self {
+        Self::with_heartbeat(0, 3_600_000_000_000).await
+    }
+
+    async fn with_heartbeat(nodes: usize, dispatcher_heartbeat_ns: i64) -> Self {
         let store = Arc::new(MemoryStore::new());
-        let spec =
-            ClusterSpec { task_history_limit: Some(5), dispatcher_heartbeat_ns: 700_000_000, ..ClusterSpec::default() };
+        let spec = ClusterSpec { task_history_limit: Some(5), dispatcher_heartbeat_ns, ..ClusterSpec::default() };
         let cluster = Cluster { id: "cluster".into(), spec, ..Cluster::default() };
         store.propose(vec![create(cluster)]).await.unwrap();
         let leader = Leader::start(store.clone()).await;
@@ -425,7 +433,7 @@ async fn a_node_sees_and_reports_its_own_tasks_only() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_that_a_node_would_rather_use_has_to_reach_the_leader_first() {
-    let swarm = Swarm::new(0).await;
+    let swarm = Swarm::patient().await;
     swarm.store.propose(vec![create(Node { id: "node".into(), ..Node::default() })]).await.unwrap();
     let link = Link { node_id: "node".into(), addr: swarm.addr.subscribe() };
     let mut client = DispatcherClient::new(link.channel(Lane::Calls).await.unwrap());
@@ -492,7 +500,7 @@ async fn a_data_path_that_no_node_could_use_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_with_one_address_are_not_let_in_while_the_first_answers() {
-    let swarm = Swarm::new(0).await;
+    let swarm = Swarm::patient().await;
     let mut clients = Vec::new();
     for id in ["first", "second"] {
         swarm.store.propose(vec![create(Node { id: id.into(), ..Node::default() })]).await.unwrap();
@@ -705,7 +713,7 @@ async fn a_service_under_load_gets_more_tasks() {
 
 #[tokio::test]
 async fn the_managers_keep_little_of_a_node_that_tells_much() {
-    let swarm = Swarm::new(0).await;
+    let swarm = Swarm::patient().await;
     swarm.store.propose(vec![create(Node { id: "odd".into(), ..Node::default() })]).await.unwrap();
     let link = Link { node_id: "odd".into(), addr: swarm.addr.subscribe() };
     let mut client = DispatcherClient::new(link.channel(Lane::Calls).await.unwrap());
