@@ -6,20 +6,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::mem::replace;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use skep_common::PortProtocol;
-use skep_common::keyed::{Keyed, KeyedSet};
+use skep_common::keyed::Keyed;
 
 use crate::balance::SERVICES_MAX;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Result};
 use crate::ids::{MacAddress, NetworkId, SandboxId, ServiceId};
 use crate::options::{LINK_NAME_MAX, is_link_name};
+use crate::services::Services;
 use crate::{ipam, sysctl};
 
 /// A port of a container, published on the host.
@@ -403,7 +403,7 @@ pub struct NodeIntent {
     pub endpoints: Endpoints,
     /// Services on these overlays; of them the same holds.
     #[serde(default)]
-    pub services: KeyedSet<ServiceIntent>,
+    pub services: Services,
     /// The other nodes on encrypted overlays. `None` while the keys are not known: those in the kernel stay. **On no disk.**
     #[serde(skip)]
     pub sealed: Option<Vec<SealedPeer>>,
@@ -420,7 +420,7 @@ impl NodeIntent {
             untranslated: false,
             networks: Vec::new(),
             endpoints: Endpoints::default(),
-            services: KeyedSet::default(),
+            services: Services::default(),
             sealed: None,
         }
     }
@@ -449,7 +449,7 @@ impl NodeIntent {
             node_id: self.node_id.clone(),
             networks: self.networks.clone(),
             endpoints: Endpoints::default(),
-            services: KeyedSet::default(),
+            services: Services::default(),
             sealed: self.sealed.clone(),
             ..*self
         }
@@ -506,20 +506,11 @@ impl NodeIntent {
         for endpoint in self.endpoints.new_since(&known.endpoints) {
             endpoint.validate(networks.get(&endpoint.network).copied())?;
         }
-        self.validate_services(&known, &networks)
-    }
-
-    fn validate_services(&self, known: &Self, networks: &BTreeMap<&NetworkId, &OverlayIntent>) -> Result<()> {
-        let mut new_ports = BTreeMap::new();
+        let is_taken = |number| self.services.times_published(number) > 1;
         for service in self.services.new_since(&known.services) {
-            service.validate(networks.get(&service.network).copied(), |_| false)?;
-            new_ports.extend(service.ports.iter().map(|port| (port.number(), false)));
+            service.validate(networks.get(&service.network).copied(), is_taken)?;
         }
-        if new_ports.is_empty() {
-            return Ok(());
-        }
-        let mut is_taken = |number| new_ports.get_mut(&number).is_some_and(|seen| replace(seen, true));
-        self.services.iter().try_for_each(|service| service.validate_ports(&mut is_taken))
+        Ok(())
     }
 }
 
@@ -528,7 +519,7 @@ impl ServiceIntent {
     pub(crate) fn validate(
         &self,
         network: Option<&OverlayIntent>,
-        is_taken: impl FnMut(PortNumber) -> bool,
+        mut is_taken: impl FnMut(PortNumber) -> bool,
     ) -> Result<()> {
         let Some(network) = network else { return self.refuse("its network is not listed") };
         if !self.ports.is_empty() && !network.ingress {
@@ -537,10 +528,6 @@ impl ServiceIntent {
         if self.vip.is_some_and(|vip| network.subnet_of(vip).is_none()) {
             return self.refuse("its virtual address is outside of its network's subnet");
         }
-        self.validate_ports(is_taken)
-    }
-
-    fn validate_ports(&self, mut is_taken: impl FnMut(PortNumber) -> bool) -> Result<()> {
         match self.ports.iter().find(|port| is_taken(port.number())) {
             Some(port) => self.refuse(&format!("port {}/{} is published twice", port.published, port.protocol)),
             None => Ok(()),

@@ -62,6 +62,7 @@ mod probe;
 mod resolve;
 mod results;
 mod router;
+mod services;
 mod state;
 mod store;
 mod sys;
@@ -95,6 +96,7 @@ pub use results::{
     Backend, BoundPort, DisplacedPort, Endpoint, EndpointView, Finding, Ipv6Leg, NetworkView, NodeFailure, NodeReport,
     Sandbox, Surroundings,
 };
+pub use services::Services;
 pub use skep_common::PortProtocol;
 pub use store::{NetworkDefinition, NetworkDriver, NetworkSpec, NetworkStore};
 pub use uplink::is_network_closed;

@@ -206,7 +206,7 @@ fn owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
             return Some(format!("container {}", record.intent.name));
         }
     }
-    let services = state.node.iter().flat_map(|node| &node.intent.services);
+    let services = state.node.iter().flat_map(|node| node.intent.services.iter());
     services
         .filter(|service| {
             service.ports.iter().any(|port| {

@@ -80,9 +80,7 @@ impl Stale {
     pub(super) fn forget(self, linux: &mut Linux) {
         let Some(node) = &self.state.node else { return };
         let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&Place::Host);
-        let published = node.intent.services.iter().filter(|_| at_host).flat_map(|service| &service.ports);
-        let udp: Vec<u16> =
-            published.filter(|port| port.protocol == PortProtocol::Udp).map(|port| port.published).collect();
+        let udp = if at_host { node.intent.services.published(PortProtocol::Udp) } else { Vec::new() };
         let pass = |is_last, linux: &mut Linux| {
             let moving = Moving { is_last, has_spared: Cell::new(false) };
             forget_lost_backends(node, linux, self.lost.as_deref(), &self.changed, &moving);

@@ -60,8 +60,7 @@ impl Names {
         let (then, now) = (Residents::new(&before.intent), Residents::new(&after.intent));
         for network in excerpt.networks.iter().filter_map(|id| whole.overlay(id)) {
             let Some((names, file)) = self.0.get_mut(&network.id) else { continue };
-            let services = || whole.intent.services.iter().filter(|service| service.network == network.id);
-            let stays = |name: &str| services().any(|service| names_of::is_of(service, name));
+            let stays = |name: &str| names_of::is_of(&whole.intent.services, &network.id, name);
             let changes =
                 names.exchange(&of(&excerpt.before, &then, network), &of(&excerpt.after, &now, network), stays);
             file.amend(&paths.dns_records(&network.id), names, names.records.len(), changes)?;

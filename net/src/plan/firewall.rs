@@ -13,7 +13,7 @@ use crate::model::{Family, Firewall};
 use crate::nft::ruleset::{self, Value, rule};
 use crate::nft::{Chain, Data, E, Hook, Key, Map, Rule, Ruleset};
 use crate::options::GatewayMode;
-use crate::results::{DisplacedPort, Endpoint};
+use crate::results::{BoundPort, DisplacedPort, Endpoint};
 use crate::state::{SandboxRecord, State};
 use crate::store::NetworkDefinition;
 use crate::{names, ports, xfrm};
@@ -249,7 +249,7 @@ fn open_ports(state: &State, networks: &[&NetworkDefinition], family: Family) ->
 /// Ports of the routing mesh, which is entered at `mesh`, where no container has them.
 fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
     let mut taken: BTreeSet<Vec<u8>> = any.elements.iter().chain(&one.elements).map(|(key, _)| key.clone()).collect();
-    let services = state.node.iter().flat_map(|node| &node.intent.services);
+    let services = state.node.iter().flat_map(|node| node.intent.services.iter());
     for port in services.flat_map(|service| &service.ports) {
         let number = ruleset::port_key(port.protocol, port.published);
         let (map, key) = match port.host_ip {
@@ -265,13 +265,14 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
 
 /// Ports of the routing mesh that containers have on every address of this node, and so get what is meant for services.
 pub(crate) fn displaced(state: &State) -> Vec<DisplacedPort> {
-    let services = state.node.iter().flat_map(|node| &node.intent.services);
-    let holders: Vec<&SandboxRecord> = state.records().filter(|it| !it.sandbox.ports.is_empty()).collect();
+    let Some(services) = state.node.as_ref().map(|node| &node.intent.services) else { return Vec::new() };
+    let is_of_mesh = |bound: &BoundPort| services.times_published((bound.protocol, bound.host_port)) > 0;
+    let holders: Vec<&SandboxRecord> = state.records().filter(|it| it.sandbox.ports.iter().any(is_of_mesh)).collect();
     let mut displaced = Vec::new();
     if holders.is_empty() {
         return displaced;
     }
-    for (service, port) in services.flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
+    for (service, port) in services.iter().flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
         let holder = holders.iter().find(|record| {
             record.sandbox.ports.iter().any(|bound| {
                 let at = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());

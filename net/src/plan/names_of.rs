@@ -7,9 +7,10 @@ use ipnet::{IpNet, Ipv6Net};
 use super::Residents;
 use crate::dns::records::RecordFile;
 use crate::ids::NetworkId;
-use crate::intent::{OverlayIntent, ServiceIntent};
+use crate::intent::OverlayIntent;
 use crate::ipv6;
 use crate::results::Endpoint;
+use crate::services::Services;
 use crate::state::State;
 use crate::store::NetworkDefinition;
 
@@ -84,9 +85,8 @@ pub(crate) fn overlay(residents: &Residents<'_>, network: &OverlayIntent, ipv6_s
     file
 }
 
-/// Whether a name is one that a service has, also while it leads nowhere.
-pub(crate) fn is_of(service: &ServiceIntent, name: &str) -> bool {
-    let is_own =
-        |name: &str| std::iter::once(&service.name).chain(&service.aliases).any(|it| it.eq_ignore_ascii_case(name));
+/// Whether a name is one that a service on a network has, also while it leads nowhere.
+pub(crate) fn is_of(services: &Services, network: &NetworkId, name: &str) -> bool {
+    let is_own = |name: &str| services.has_name(network, name);
     is_own(name) || name.strip_prefix("tasks.").is_some_and(is_own)
 }

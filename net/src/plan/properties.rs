@@ -267,7 +267,7 @@ fn follows_its_excerpt(before: &State, after: &State) -> bool {
             names_of::overlay(&residents, network, state.ipv6_subnet(network))
         };
         let services = &after.node.as_ref().unwrap().intent.services;
-        let stays = |name: &str| services.iter().any(|it| it.network == network.id && names_of::is_of(it, name));
+        let stays = |name: &str| names_of::is_of(services, &network.id, name);
         let mut file = names(before);
         file.exchange(&names(&excerpt.before), &names(&excerpt.after), stays);
         assert_eq!(file, names(after));

@@ -447,6 +447,26 @@ fn an_address_is_given_once() {
 }
 
 #[test]
+fn ports_and_names_are_known_as_long_as_any_service_has_them() {
+    let (mut services, ingress) = (node_intent().services, network_id("ingress"));
+    let web = Arc::clone(services.iter().find(|it| it.network == ingress).unwrap());
+    let other =
+        ServiceIntent { id: ServiceId::new("other").unwrap(), name: "Other".to_owned(), ..ServiceIntent::clone(&web) };
+    services.extend([other.clone(), other]);
+    assert_eq!(services.times_published((PortProtocol::Tcp, 8080)), 2);
+    assert!(services.published(PortProtocol::Udp).is_empty());
+    services.change(|it| it.name == "Other", |it| it.ports[0].protocol = PortProtocol::Udp);
+    services.remove(&(ingress.clone(), web.id.clone()));
+    assert!(services.published(PortProtocol::Tcp).is_empty());
+    assert_eq!(services.published(PortProtocol::Udp), [8080]);
+    assert_eq!(["web", "www", "other"].map(|name| services.has_name(&ingress, name)), [false, true, true]);
+    services.retain(|it| it.name != "Other");
+    services.insert(web);
+    let read: NodeIntent = serde_json::from_str(&serde_json::to_string(&node_intent()).unwrap()).unwrap();
+    assert_eq!(services, read.services);
+}
+
+#[test]
 fn marks_stay_with_their_services() {
     let mut state = state_with(Backend::Nftables);
     let record = record_of(&mut state);

@@ -52,7 +52,7 @@ pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Por
 /// looked at.
 fn take(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) -> Vec<HostPort> {
     let Some(before) = before.filter(|before| before.networks == intent.networks && *before != intent) else {
-        let wanted = mesh_ports(intent, &intent.services);
+        let wanted = mesh_ports(intent, intent.services.iter());
         held.retain(&wanted);
         return held.take(&wanted);
     };

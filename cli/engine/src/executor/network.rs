@@ -11,7 +11,7 @@ use skep_cluster::model::{self, AssignedNetwork, NetworkEndpoint, NetworkKey, Ne
 use skep_common::keyed::{Keyed, KeyedSet};
 use skep_net::{
     Balance, Endpoints, Error, HostPort, Net, NetworkDriver, NetworkId, NetworkSpec, NodeIntent, NumberedSeal,
-    OverlayEndpoint, OverlayIntent, PublishedPort, Seal, SealedPeer, ServiceId, ServiceIntent,
+    OverlayEndpoint, OverlayIntent, PublishedPort, Seal, SealedPeer, ServiceId, ServiceIntent, Services,
 };
 
 use super::{Assigned, Machine, Networks, listeners, of_net};
@@ -208,7 +208,7 @@ fn intent(
 #[derive(Default)]
 pub(super) struct Residents {
     endpoints: (KeyedSet<NetworkEndpoint>, Endpoints),
-    services: (KeyedSet<NetworkService>, KeyedSet<ServiceIntent>),
+    services: (KeyedSet<NetworkService>, Services),
 }
 
 impl Residents {
@@ -231,7 +231,7 @@ impl Residents {
         read.clone()
     }
 
-    fn services(&mut self, network: &NodeNetwork) -> KeyedSet<ServiceIntent> {
+    fn services(&mut self, network: &NodeNetwork) -> Services {
         let ((known, read), assigned) = (&mut self.services, &network.tables.services);
         for (old, new) in assigned.since(known) {
             if let Some(old) = old.and_then(|old| overlay_service(old).ok()) {
