@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use nix::libc::{EINVAL, EOPNOTSUPP, EPERM};
 use skep_common::PortProtocol;
 use skep_common::files::load;
 
@@ -93,9 +94,7 @@ impl Net {
 /// Whether the kernel has refused to rewrite ports: in a user namespace (EPERM), or at all. Any other failure stays one.
 fn needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
     match tried {
-        Err(Error::Firewall { source, .. })
-            if matches!(errno(&source), Some(nix::libc::EPERM | nix::libc::EOPNOTSUPP)) =>
-        {
+        Err(Error::Firewall { source, .. }) if matches!(errno(&source), Some(EPERM | EOPNOTSUPP | EINVAL)) => {
             tracing::info!(container.id = %id, %source, "the kernel rewrites no ports here: DNS is redirected by NAT");
             Ok(true)
         }
@@ -205,7 +204,7 @@ pub(super) fn over_udp<'a>(records: impl IntoIterator<Item = &'a SandboxRecord>)
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use nix::libc::{EAGAIN, EINVAL, ENOMEM, EOPNOTSUPP, EPERM};
+    use nix::libc::{EAGAIN, ENOMEM};
 
     use super::*;
 
@@ -217,7 +216,7 @@ mod tests {
             needs_nat(&id, Err(Error::Firewall { place: String::new(), detail: String::new(), source })).ok()
         };
         assert!(!needs_nat(&id, Ok(())).unwrap());
-        assert_eq!([EPERM, EOPNOTSUPP].map(after), [Some(true); 2]);
-        assert_eq!([EAGAIN, EINVAL, ENOMEM].map(after), [None; 3]);
+        assert_eq!([EPERM, EOPNOTSUPP, EINVAL].map(after), [Some(true); 3]);
+        assert_eq!([EAGAIN, ENOMEM].map(after), [None; 2]);
     }
 }
