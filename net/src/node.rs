@@ -491,7 +491,7 @@ impl Net {
 fn amend(known: &mut Known, mut ops: Vec<Op>, excerpt: &Excerpt, turn: &mut Turn) -> Result<()> {
     known.amend(&mut ops);
     apply::up(&mut turn.linux, &ops)?;
-    let is_changed = |place: &Place| *place != Place::Host || has_new_rules(&ops, place);
+    let is_changed = |place: &Place| *place != Place::Host || excerpt.publishes_udp() && has_new_rules(&ops, place);
     turn.stale =
         Some(Stale::new(&turn.state, Some(excerpt.lost_endpoints()), is_changed).with_senders(excerpt.misleading()));
     turn.report.operations = ops.len();

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use skep_common::PortProtocol;
 use skep_common::keyed::{Difference, Keyed};
 
 use super::record::RecordChanges;
@@ -92,6 +93,11 @@ impl Excerpt {
         let both = self.before.node.iter().zip(&self.after.node);
         let lost = both.flat_map(|(before, after)| before.intent.lost_endpoints(&after.intent));
         lost.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
+    }
+
+    /// Whether one of these services has a port over UDP on the mesh. Only their senders are held to a way by the host.
+    pub(super) fn publishes_udp(&self) -> bool {
+        self.after.node.iter().any(|node| !node.intent.services.published(PortProtocol::Udp).is_empty())
     }
 
     /// Where senders over UDP may be misled afterwards.

@@ -148,6 +148,27 @@ fn the_flows_in_a_tunnel_are_spread_and_do_not_fill_the_nodes_tables() {
     });
 }
 
+#[test]
+fn a_service_costs_no_more_beside_one_that_takes_datagrams() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        let messages = [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| {
+            let mut wanted = intent(&nodes, &nodes[0], &TASKS[1..]);
+            let ports = vec![PublishedPort { protocol, ..udp(9999, 99) }];
+            wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.clone());
+            assert!(nodes[0].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+            let web = wanted.services.iter().find(|it| it.network == network(INGRESS)).unwrap();
+            let (id, name) = (ServiceId::new("other").unwrap(), "other".to_owned());
+            let ports = vec![PublishedPort { protocol: PortProtocol::Tcp, ..udp(9000, 80) }];
+            let other = ServiceIntent { id, name, ports, vip: Some(ingress(6)), ..ServiceIntent::clone(web) };
+            wanted.services.insert(other);
+            nodes[0].run(|net| net.apply_node(&wanted)).unwrap().messages
+        });
+        assert_eq!(messages[0], messages[1], "all connections of the machine were looked through");
+        leave_quietly(&nodes);
+    });
+}
+
 /// Has both nodes apply what the tasks are, with the mesh's ports, after a change of it.
 fn apply_with(nodes: &[Node; 2], tasks: &[Task], ports: &[PublishedPort], change: impl Fn(&mut NodeIntent)) {
     for node in nodes {
