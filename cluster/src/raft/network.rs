@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use openraft::LogId;
 use openraft::error::{
     InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable,
@@ -17,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 use super::election::PreVote;
 use super::form::Form;
@@ -133,22 +135,42 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
         let Self { peers, heard, appended } = self.clone();
-        Connection { peers, heard, target, addr: node.addr.clone(), appended, has_delivered: false, confirmed: None }
+        let line = Arc::new(Line { peers, heard, target, addr: node.addr.clone() });
+        Connection { line, appended, delivery: None, has_delivered: false, confirmed: None }
     }
 }
 
 /// The way to one member.
 #[derive(Debug)]
-pub(super) struct Connection {
+struct Line {
     peers: Arc<Peers>,
     heard: Heard,
     target: RaftId,
     addr: String,
+}
+
+/// The same for one term, with what was sent there.
+#[derive(Debug)]
+pub(super) struct Connection {
+    line: Arc<Line>,
     appended: watch::Receiver<Option<LogId<RaftId>>>,
+    delivery: Option<Delivery>,
     /// The last message had entries, and the member has taken them.
     has_delivered: bool,
     /// Up to here the member has said that it has the log.
     confirmed: Option<LogId<RaftId>>,
+}
+
+type Appended = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>>;
+
+/// Entries that are on their way. openraft gives them as long as a heartbeat, and then asks for them to be sent again: begun anew
+/// each time, they would never get over a slow link.
+#[derive(Debug, Clone)]
+struct Delivery {
+    after: Option<LogId<RaftId>>,
+    last: LogId<RaftId>,
+    entries: usize,
+    answer: Shared<BoxFuture<'static, Result<Vec<u8>, Status>>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -177,7 +199,7 @@ pub(super) enum Answer {
     Silent,
 }
 
-impl Connection {
+impl Line {
     fn client(&self) -> Result<RaftClient<Channel>, Status> {
         let channel = self.peers.channel(&self.addr).map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(RaftClient::new(channel)
@@ -186,8 +208,7 @@ impl Connection {
     }
 
     async fn exchange(&self, method: Method, payload: Vec<u8>, limit: Duration) -> Result<Vec<u8>, Status> {
-        let mut request = Request::new(RaftMessage { payload, to: self.target, ..RaftMessage::default() });
-        request.set_timeout(limit);
+        let request = RaftMessage { payload, to: self.target, ..RaftMessage::default() };
         let mut client = self.client()?;
         let call = async {
             match method {
@@ -206,32 +227,57 @@ impl Connection {
         Ok(answer?.into_inner().payload)
     }
 
-    /// Sends `rpc`, which has so many entries.
-    async fn call<Q, A, E>(
+    async fn call<A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
         &self,
         method: Method,
-        rpc: &Q,
-        entries: usize,
+        rpc: &(impl Serialize + Sync),
         limit: Duration,
-    ) -> Result<A, RPCError<RaftId, Node, RaftError<RaftId, E>>>
-    where
-        Q: Serialize,
-        A: DeserializeOwned,
-        E: std::error::Error + DeserializeOwned,
-    {
-        let form = Form::of_level(self.heard.level(self.target));
-        let payload = form.write(rpc).map_err(|error| NetworkError::new(&error))?;
-        let answer = self.exchange(method, payload, limit).await;
-        let answer = answer.map_err(|status| match fewer(entries, &status) {
-            Some(fewer) => fewer.into(),
-            None => failure(&status),
-        })?;
+    ) -> Result<A, RPCError<RaftId, Node, RaftError<RaftId, E>>> {
+        self.read(self.exchange(method, self.write(rpc)?, limit).await)
+    }
+
+    fn write(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
+        Form::of_level(self.heard.level(self.target)).write(rpc).map_err(|error| NetworkError::new(&error))
+    }
+
+    #[allow(clippy::result_large_err, reason = "it is openraft's")]
+    fn read<A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
+        &self,
+        answer: Result<Vec<u8>, Status>,
+    ) -> Result<A, RPCError<RaftId, Node, RaftError<RaftId, E>>> {
+        let answer = answer.map_err(|status| failure(&status))?;
         let result: Result<A, RaftError<RaftId, E>> =
             serde_json::from_slice(&answer).map_err(|error| NetworkError::new(&error))?;
         result.map_err(|error| match error {
             // Its raft has stopped.
             RaftError::Fatal(fatal) => Unreachable::new(&fatal).into(),
             error => RemoteError::new(self.target, error).into(),
+        })
+    }
+}
+
+impl Connection {
+    /// Sends the entries up to `last`, or goes on waiting for the first of them.
+    async fn deliver(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> Appended {
+        let delivery = match self.delivery.take() {
+            Some(begun) if begun.after == rpc.prev_log_id && begun.last <= last => begun,
+            _ => {
+                let (line, payload) = (self.line.clone(), self.line.write(rpc)?);
+                let answer = async move { line.exchange(Method::Append, payload, line.heard.timing.request()).await };
+                Delivery { after: rpc.prev_log_id, last, entries: rpc.entries.len(), answer: answer.boxed().shared() }
+            }
+        };
+        self.delivery = Some(delivery.clone());
+        let answer = delivery.answer.await;
+        self.delivery = None;
+        if let Some(fewer) = answer.as_ref().err().and_then(|status| fewer(delivery.entries, status)) {
+            return Err(fewer.into());
+        }
+        Ok(match self.line.read(answer)? {
+            AppendEntriesResponse::Success if delivery.last < last => {
+                AppendEntriesResponse::PartialSuccess(Some(delivery.last))
+            }
+            answer => answer,
         })
     }
 
@@ -242,13 +288,13 @@ impl Connection {
             return false;
         }
         let next = self.appended.wait_for(|last| *last > rpc.prev_log_id);
-        self.heard.clock.limit(LINGER, next).await.is_ok_and(|next| next.is_ok())
+        self.line.heard.clock.limit(LINGER, next).await.is_ok_and(|next| next.is_ok())
     }
 
     /// Asks whether the member would vote for this one.
     pub(super) async fn pre_vote(&self, question: PreVote, limit: Duration) -> Answer {
         let Ok(payload) = serde_json::to_vec(&question) else { return Answer::Silent };
-        match self.exchange(Method::PreVote, payload, limit).await {
+        match self.line.exchange(Method::PreVote, payload, limit).await {
             Ok(answer) => serde_json::from_slice(&answer).unwrap_or(Answer::No),
             // A release that does not know the question votes without having been asked.
             Err(status) if status.code() == Code::Unimplemented => Answer::Yes,
@@ -274,27 +320,23 @@ fn fewer(sent: usize, status: &Status) -> Option<PayloadTooLarge> {
 }
 
 impl RaftNetwork<TypeConfig> for Connection {
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>> {
+    async fn append_entries(&mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption) -> Appended {
         if self.is_overtaken(&rpc).await {
             // To raft it is lost, as any message may be.
             return Err(NetworkError::new(&Overtaken).into());
         }
-        // A heartbeat's limit is its interval; entries may need longer than that, on the wire and on the disk.
-        let limit = if rpc.entries.is_empty() { option.hard_ttl() } else { option.hard_ttl() * 10 };
-        let answer = self.call(Method::Append, &rpc, rpc.entries.len(), limit).await;
-        self.has_delivered = !rpc.entries.is_empty() && matches!(answer, Ok(AppendEntriesResponse::Success));
+        let last = rpc.entries.last().map(|entry| entry.log_id);
+        let answer = match last {
+            Some(last) => self.deliver(&rpc, last).await,
+            None => self.line.call(Method::Append, &rpc, option.hard_ttl()).await,
+        };
+        self.has_delivered = last.is_some() && matches!(answer, Ok(AppendEntriesResponse::Success));
         match &answer {
-            Ok(AppendEntriesResponse::Success) => {
-                self.confirmed = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-            }
+            Ok(AppendEntriesResponse::Success) => self.confirmed = last.or(rpc.prev_log_id),
             Ok(AppendEntriesResponse::Conflict) if rpc.prev_log_id <= self.confirmed => {
                 self.confirmed = None;
                 tracing::warn!(
-                    addr = self.addr.as_str(),
+                    addr = self.line.addr.as_str(),
                     "a manager has lost changes that it had, as if its disk was put back from a copy: they are sent again"
                 );
             }
@@ -308,7 +350,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         rpc: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId, InstallSnapshotError>>> {
-        self.call(Method::Snapshot, &rpc, 0, option.hard_ttl()).await
+        self.line.call(Method::Snapshot, &rpc, option.hard_ttl()).await
     }
 
     async fn vote(
@@ -316,7 +358,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         rpc: VoteRequest<RaftId>,
         option: RPCOption,
     ) -> Result<VoteResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>> {
-        self.call(Method::Vote, &rpc, 0, option.hard_ttl()).await
+        self.line.call(Method::Vote, &rpc, option.hard_ttl()).await
     }
 }
 
@@ -324,7 +366,6 @@ impl RaftNetwork<TypeConfig> for Connection {
 mod tests {
     use std::pin::pin;
 
-    use futures::FutureExt;
     use openraft::{CommittedLeaderId, Vote};
 
     use super::*;

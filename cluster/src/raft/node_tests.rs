@@ -36,6 +36,8 @@ struct TestMember {
     takes_nothing: Arc<AtomicBool>,
     /// While it is set, this member hears of no leader and of no candidate.
     is_cut_off: Arc<AtomicBool>,
+    /// While it is set, entries take longer to this member than a heartbeat may.
+    is_far: Arc<AtomicBool>,
 }
 
 /// The member's service, which can be told to take no entries, or nothing at all.
@@ -43,6 +45,7 @@ struct Choosy {
     inner: RaftService,
     takes_nothing: Arc<AtomicBool>,
     is_cut_off: Arc<AtomicBool>,
+    is_far: Arc<AtomicBool>,
 }
 
 impl Choosy {
@@ -58,6 +61,9 @@ impl Rpc for Choosy {
         let message: AppendEntriesRequest<TypeConfig> = form::read(&request.get_ref().payload).unwrap();
         if self.takes_nothing.load(Ordering::Relaxed) && !message.entries.is_empty() {
             return Err(Status::unavailable("not now"));
+        }
+        if self.is_far.load(Ordering::Relaxed) && !message.entries.is_empty() {
+            tokio::time::sleep(Timing::default().follower() * 3 / 2).await;
         }
         self.inner.append_entries(request).await
     }
@@ -101,8 +107,13 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
     .unwrap();
     let takes_nothing = Arc::new(AtomicBool::new(false));
     let is_cut_off = Arc::new(AtomicBool::new(false));
-    let service =
-        Choosy { inner: node.service(), takes_nothing: takes_nothing.clone(), is_cut_off: is_cut_off.clone() };
+    let is_far = Arc::new(AtomicBool::new(false));
+    let service = Choosy {
+        inner: node.service(),
+        takes_nothing: takes_nothing.clone(),
+        is_cut_off: is_cut_off.clone(),
+        is_far: is_far.clone(),
+    };
     let routes = Routes::new(RaftServer::new(service))
         .add_service(CaServer::new(CaService::new(node.clone(), Surroundings::system(), root_pem.to_vec())))
         .add_service(RaftMembershipServer::new(MembershipService::new(node.clone())))
@@ -116,7 +127,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         routes,
         stop.clone(),
     ));
-    TestMember { node, served, stop, takes_nothing, is_cut_off }
+    TestMember { node, served, stop, takes_nothing, is_cut_off, is_far }
 }
 
 impl TestMember {
@@ -247,6 +258,18 @@ async fn three_of(directory: &TempDir, root: &RootKey) -> [TestMember; 3] {
         first.node.add_member(other.node.id(), Node { node_id, addr }).await.unwrap();
     }
     [first, second, third]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_behind_a_slow_link_gets_its_entries() {
+    let directory = tempfile::tempdir().unwrap();
+    let members = three(&directory).await;
+    members[2].is_far.store(true, Ordering::Relaxed);
+    members[0].write(0..3).await;
+    members[2].has_tasks(3).await;
+    for member in members {
+        member.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
