@@ -88,18 +88,15 @@ pub trait Threads: Debug + Send + Sync + 'static {
     fn begin(&self, work: Work);
 }
 
-/// What `work` gives, which `begin` has somebody do.
-///
-/// # Errors
-/// If it did not come to its end.
-pub(crate) async fn done<T: Send + 'static>(
+/// What `work` gives, which `begin` has somebody do at once; an error if it does not come to its end.
+pub(crate) fn done<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     begin: impl FnOnce(Work),
-) -> Result<T, oneshot::error::RecvError> {
+) -> oneshot::Receiver<T> {
     let (sender, receiver) = oneshot::channel();
     // Nobody may wait for it any more.
     begin(Box::new(move || drop(sender.send(work()))));
-    receiver.await
+    receiver
 }
 
 /// All of them. Cheap to clone.

@@ -3,6 +3,11 @@
 //!
 //! What one call writes is one [`record`]: it counts wholly or not at all. A crash can only have torn the last record:
 //! it is dropped. Any other damage was not done by a crash, and the file is refused.
+//!
+//! **A leader writes a transaction while its followers do** (Ongaro, Consensus: Bridging Theory and Practice, 10.2.1). openraft sends
+//! only what it believes to be on the disk, so it is told that early, and may count a majority too soon. Nothing comes of that
+//! before it is true: the entry is not applied (`save_committed`), no member hears that it is committed ([`Tip::has_synced`]), and
+//! nothing else is written, a vote least of all. A leader that may have lost it is not one when it starts ([`Log::forget_victory`]).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, EntryPayload, LogId, LogState, RaftLogReader, StorageError, StorageIOError, Vote};
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::disk::{self, Disk};
 use super::files;
@@ -23,6 +28,7 @@ use super::room::Room;
 use super::snapshot::SnapshotFile;
 use super::{DiskKey, RaftError, RaftId, TypeConfig};
 use crate::api::{LogPosition, StoreTransaction};
+use crate::surroundings::done;
 
 /// Entries of so many bytes, before they are encoded, are one record when the log is rewritten.
 const REWRITE_BYTES_MAX: usize = 16 << 20;
@@ -30,6 +36,7 @@ const REWRITE_BYTES_MAX: usize = 16 << 20;
 const READ_BYTES_MAX: usize = 2 << 20;
 
 type Failure = StorageError<RaftId>;
+type Attempt = oneshot::Receiver<Result<(), std::io::Error>>;
 
 /// The log. Clones share it.
 #[derive(Debug, Clone)]
@@ -42,7 +49,33 @@ pub(super) struct Log {
     agreed: Agreed,
     /// Up to which entry the snapshot on the disk reaches, if there is one.
     snapshot: Option<watch::Receiver<Option<LogId<RaftId>>>>,
-    appended: watch::Sender<Option<LogId<RaftId>>>,
+    tip: watch::Sender<Tip>,
+    /// Whose it is.
+    member: Option<RaftId>,
+    ahead: Arc<Mutex<Option<Ahead>>>,
+}
+
+/// How far the log has come since it was opened.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tip {
+    /// The last entry that can be read.
+    pub appended: Option<LogId<RaftId>>,
+    /// The index from which on entries may not be on the disk.
+    pub unsynced: Option<u64>,
+}
+
+impl Tip {
+    /// Whether all entries up to this one are on the disk.
+    pub(super) fn has_synced(&self, upto: Option<LogId<RaftId>>) -> bool {
+        self.unsynced.zip(upto).is_none_or(|(unsynced, upto)| upto.index < unsynced)
+    }
+}
+
+/// A record that readers see while it is being written.
+#[derive(Debug)]
+struct Ahead {
+    record: Arc<Record>,
+    written: Attempt,
 }
 
 /// What the file's records come to.
@@ -70,7 +103,9 @@ impl Log {
             room,
             agreed,
             snapshot: None,
-            appended: watch::Sender::default(),
+            tip: watch::Sender::default(),
+            member: None,
+            ahead: Arc::default(),
         })
     }
 
@@ -79,9 +114,14 @@ impl Log {
         Self { snapshot: Some(snapshot.reaches()), ..self }
     }
 
-    /// Signals the last entry of all that are appended from now on, once they are on the disk.
-    pub(super) fn appended(&self) -> watch::Receiver<Option<LogId<RaftId>>> {
-        self.appended.subscribe()
+    /// The same, which knows when its member leads.
+    pub(super) fn of(self, member: RaftId) -> Self {
+        Self { member: Some(member), ..self }
+    }
+
+    /// Signals how far it has come.
+    pub(super) fn tip(&self) -> watch::Receiver<Tip> {
+        self.tip.subscribe()
     }
 
     /// Nothing was ever written: this member has not been part of a swarm yet.
@@ -123,17 +163,67 @@ impl Log {
     /// Writes the record, then shows it to readers. Blocking work happens outside of the async threads. Where the disk is
     /// full it waits for room.
     async fn write(&self, record: Record) -> Result<(), std::io::Error> {
-        let (log, record) = (self.clone(), Arc::new(record));
+        self.catch_up().await?;
+        let record = Arc::new(record);
+        self.finish(&record, self.begin(&record)).await
+    }
+
+    /// Shows the entries to readers, and begins to write them.
+    async fn write_ahead(&self, entries: Vec<LogEntry>) -> Result<(), std::io::Error> {
+        self.catch_up().await?;
+        self.tip.send_modify(|tip| tip.unsynced = entries.first().map(|entry| entry.log_id.index));
+        let record = Arc::new(Record::Append(entries));
+        let written = self.begin(&record);
+        self.show(&record);
+        *self.ahead.lock().unwrap_or_else(PoisonError::into_inner) = Some(Ahead { record, written });
+        Ok(())
+    }
+
+    /// Returns when the disk has all that readers see.
+    async fn catch_up(&self) -> Result<(), std::io::Error> {
+        let ahead = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(Ahead { record, written }) = ahead {
+            self.finish(&record, written).await?;
+            self.tip.send_modify(|tip| tip.unsynced = None);
+        }
+        Ok(())
+    }
+
+    /// Whether these are transactions of its own member's, as the leader. Who the members are is always known from the disk.
+    fn may_go_ahead(&self, entries: &[LogEntry]) -> bool {
+        let vote = self.memory.read().unwrap_or_else(PoisonError::into_inner).vote;
+        vote.is_some_and(|vote| vote.committed && Some(vote.leader_id.node_id) == self.member)
+            && entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_)))
+    }
+
+    /// One attempt to write the record, whoever waits for it.
+    fn begin(&self, record: &Arc<Record>) -> Attempt {
+        let (log, record) = (self.clone(), record.clone());
         let put = move || {
             let mut disk = log.disk();
             disk.append(&record)?;
-            log.memory.write().unwrap_or_else(PoisonError::into_inner).absorb(Record::clone(&record));
+            log.show(&record);
             // What follows finds room, or it is known early that there is none.
             let _ = disk.make_room(0);
             log.room.note(&log.path, !disk.is_short());
             Ok(())
         };
-        self.room.write(&self.path, async || files::run_in_turn(self.room.files().as_ref(), put.clone()).await?).await
+        done(put, |work| self.room.files().begin_in_turn(work))
+    }
+
+    /// Waits for the `first` attempt, and makes others while the disk is full.
+    async fn finish(&self, record: &Arc<Record>, first: Attempt) -> Result<(), std::io::Error> {
+        let mut first = Some(first);
+        let attempt = || {
+            let attempt = first.take().unwrap_or_else(|| self.begin(record));
+            async { attempt.await.map_err(std::io::Error::other)? }
+        };
+        self.room.write(&self.path, attempt).await
+    }
+
+    /// Twice in a row is as once.
+    fn show(&self, record: &Record) {
+        self.memory.write().unwrap_or_else(PoisonError::into_inner).absorb(record.clone());
     }
 
     /// Whether there is room for a transaction of so many bytes; false where that is not known at once.
@@ -323,9 +413,13 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: Send,
     {
         let entries: Vec<_> = entries.into_iter().collect();
-        match self.write(Record::Append(entries)).await {
+        let written = match self.may_go_ahead(&entries) {
+            true => self.write_ahead(entries).await,
+            false => self.write(Record::Append(entries)).await,
+        };
+        match written {
             Ok(()) => {
-                self.appended.send_replace(self.last_log_id());
+                self.tip.send_modify(|tip| tip.appended = self.last_log_id());
                 callback.log_io_completed(Ok(()));
                 Ok(())
             }
@@ -335,6 +429,14 @@ impl RaftLogStorage<TypeConfig> for Log {
                 Err(failure)
             }
         }
+    }
+
+    /// openraft applies nothing before this returns. What is committed is not saved: a leader tells it again.
+    async fn save_committed(&mut self, committed: Option<LogId<RaftId>>) -> Result<(), Failure> {
+        if self.tip.borrow().has_synced(committed) {
+            return Ok(());
+        }
+        self.catch_up().await.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
     }
 
     async fn truncate(&mut self, log_id: LogId<RaftId>) -> Result<(), Failure> {

@@ -1,5 +1,7 @@
 //! Whatever happens to the file, what was acknowledged is there or its damage is told.
 
+use futures::FutureExt;
+use openraft::storage::RaftLogStorageExt;
 use openraft::{CommittedLeaderId, Entry, EntryPayload};
 
 use super::*;
@@ -317,4 +319,27 @@ fn a_log_is_written_while_every_thread_for_blocking_work_is_taken() {
         assert!(!stopping.is_finished());
         end.send(()).unwrap();
     });
+}
+
+#[tokio::test]
+async fn only_a_leader_goes_ahead_of_its_disk_and_commits_nothing_meanwhile() {
+    for (leader, goes_ahead) in [(7, true), (8, false)] {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("log");
+        let mut log = open(&path).unwrap().of(7);
+        log.save_vote(&Vote::new_committed(1, leader)).await.unwrap();
+        log.write(Record::Append(vec![entry(0)])).await.unwrap();
+        let (hanging, released) = std::sync::mpsc::channel::<()>();
+        log.room.files().begin_in_turn(Box::new(move || _ = released.recv()));
+        assert_eq!(log.blocking_append([entry(1)]).now_or_never().is_some(), goes_ahead);
+        assert_eq!(indexes(&log).contains(&1), goes_ahead);
+        if goes_ahead {
+            log.save_committed(Some(entry(0).log_id)).await.unwrap();
+            let mut committing = std::pin::pin!(log.save_committed(Some(entry(1).log_id)));
+            assert!(committing.as_mut().now_or_never().is_none());
+            drop(hanging);
+            committing.await.unwrap();
+            assert_eq!(indexes(&open(&path).unwrap()), [0, 1]);
+        }
+    }
 }

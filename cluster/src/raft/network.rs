@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 
 use super::election::PreVote;
 use super::form::Form;
+use super::log::Tip;
 use super::types::{Node, RaftId, TypeConfig};
 use crate::api::RaftMessage;
 use crate::api::raft_client::RaftClient;
@@ -120,13 +121,13 @@ impl Heard {
 pub(super) struct Network {
     peers: Arc<Peers>,
     heard: Heard,
-    appended: watch::Receiver<Option<LogId<RaftId>>>,
+    tip: watch::Receiver<Tip>,
 }
 
 impl Network {
-    /// Over the connections in `peers`; answers are noted in `heard`. The own log says what is `appended` to it.
-    pub(super) fn new(peers: Arc<Peers>, heard: Heard, appended: watch::Receiver<Option<LogId<RaftId>>>) -> Self {
-        Self { peers, heard, appended }
+    /// Over the connections in `peers`; answers are noted in `heard`. The own log tells of its `tip`.
+    pub(super) fn new(peers: Arc<Peers>, heard: Heard, tip: watch::Receiver<Tip>) -> Self {
+        Self { peers, heard, tip }
     }
 }
 
@@ -134,9 +135,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
-        let Self { peers, heard, appended } = self.clone();
+        let Self { peers, heard, tip } = self.clone();
         let line = Arc::new(Line { peers, heard, target, addr: node.addr.clone() });
-        Connection { line, appended, delivery: None, has_delivered: false, confirmed: None }
+        Connection { line, tip, delivery: None, has_delivered: false, confirmed: None }
     }
 }
 
@@ -153,7 +154,7 @@ struct Line {
 #[derive(Debug)]
 pub(super) struct Connection {
     line: Arc<Line>,
-    appended: watch::Receiver<Option<LogId<RaftId>>>,
+    tip: watch::Receiver<Tip>,
     delivery: Option<Delivery>,
     /// The last message had entries, and the member has taken them.
     has_delivered: bool,
@@ -287,7 +288,7 @@ impl Connection {
         if !std::mem::take(&mut self.has_delivered) || !rpc.entries.is_empty() {
             return false;
         }
-        let next = self.appended.wait_for(|last| *last > rpc.prev_log_id);
+        let next = self.tip.wait_for(|tip| tip.appended > rpc.prev_log_id);
         self.line.heard.clock.limit(LINGER, next).await.is_ok_and(|next| next.is_ok())
     }
 
@@ -325,6 +326,8 @@ impl RaftNetwork<TypeConfig> for Connection {
             // To raft it is lost, as any message may be.
             return Err(NetworkError::new(&Overtaken).into());
         }
+        let synced = self.tip.wait_for(|tip| tip.has_synced(rpc.leader_commit)).await.map(drop);
+        synced.map_err(|error| Unreachable::new(&error))?;
         let last = rpc.entries.last().map(|entry| entry.log_id);
         let answer = match last {
             Some(last) => self.deliver(&rpc, last).await,
@@ -396,22 +399,46 @@ mod tests {
         assert!(matches!(failure::<RaftError<RaftId>>(&Status::deadline_exceeded("late")), RPCError::Network(_)));
     }
 
+    fn id(index: u64) -> LogId<RaftId> {
+        LogId::new(CommittedLeaderId::new(1, 1), index)
+    }
+
+    /// A connection on which whatever is sent fails at once, from a log of five entries.
+    async fn to_nobody() -> (Connection, Arc<HandClock>, watch::Sender<Tip>) {
+        let clock = Arc::new(HandClock::at(0));
+        let tip = watch::Sender::new(Tip { appended: Some(id(5)), ..Tip::default() });
+        let peers = Arc::new(Peers::over(|addr| Err(WireError::Address(addr.to_owned()))));
+        let mut network = Network::new(peers, Heard::new(clock.clone(), Timing::default()), tip.subscribe());
+        (network.new_client(2, &Node::default()).await, clock, tip)
+    }
+
+    /// That so many are committed.
+    fn news(index: u64) -> AppendEntriesRequest<TypeConfig> {
+        let last = Some(id(index));
+        AppendEntriesRequest { vote: Vote::default(), prev_log_id: last, entries: vec![], leader_commit: last }
+    }
+
+    #[tokio::test]
+    async fn nobody_hears_of_a_commit_before_the_leaders_disk_has_it() {
+        let (mut connection, _, tip) = to_nobody().await;
+        tip.send_modify(|tip| tip.unsynced = Some(5));
+        assert!(connection.append_entries(news(4), RPCOption::new(LINGER)).now_or_never().is_some());
+        let mut telling = pin!(connection.append_entries(news(5), RPCOption::new(LINGER)));
+        assert!(telling.as_mut().now_or_never().is_none());
+        tip.send_modify(|tip| tip.unsynced = None);
+        assert!(telling.now_or_never().is_some());
+    }
+
     #[tokio::test]
     async fn only_the_news_of_a_commit_waits_for_the_next_entry_and_not_for_long() {
-        let id = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
-        let (clock, appended) = (Arc::new(HandClock::at(0)), watch::Sender::new(id(5)));
-        let peers = Arc::new(Peers::over(|addr| Err(WireError::Address(addr.to_owned()))));
-        let mut network = Network::new(peers, Heard::new(clock.clone(), Timing::default()), appended.subscribe());
-        let mut connection = network.new_client(2, &Node::default()).await;
-        let news =
-            AppendEntriesRequest { vote: Vote::default(), prev_log_id: id(5), entries: vec![], leader_commit: id(5) };
+        let ((mut connection, clock, tip), news) = (to_nobody().await, news(5));
         assert_eq!(connection.is_overtaken(&news).now_or_never(), Some(false), "a heartbeat, or a reader's question");
         for is_followed in [false, true] {
             connection.has_delivered = true;
             let mut waiting = pin!(connection.is_overtaken(&news));
             assert_eq!(waiting.as_mut().now_or_never(), None);
             match is_followed {
-                true => _ = appended.send_replace(id(6)),
+                true => tip.send_modify(|tip| tip.appended = Some(id(6))),
                 false => clock.advance(LINGER),
             }
             assert_eq!(waiting.now_or_never(), Some(is_followed));

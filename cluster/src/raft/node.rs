@@ -138,12 +138,12 @@ impl RaftNode {
         let pristine = log.is_pristine();
         let path = dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
-        let log = log.behind(&snapshot);
+        let log = log.behind(&snapshot).of(id);
         let mut machine = Machine::new(snapshot, &path, room.clone(), agreed)?;
         resign(id, log.clone(), &mut machine).await?;
         let (views, kept) = (machine.watch(), machine.snapshots());
         let heard = Heard::new(clock.clone(), settings.timing);
-        let network = Network::new(settings.peers.clone(), heard.clone(), log.appended());
+        let network = Network::new(settings.peers.clone(), heard.clone(), log.tip());
         let config = Arc::new(config(&settings)?);
         let raft = Raft::new(id, config, network.clone(), log.clone(), machine).await;
         let raft = raft.map_err(|error| RaftError::Core(error.to_string()))?;
@@ -438,12 +438,12 @@ impl Drop for Submitted {
     }
 }
 
-/// openraft lets a leader that is started again go on in its term. If its files are an older copy, it then gives other entries the
-/// numbers of committed ones, and the followers take them for those that they have. So it has to be elected anew, unless it is alone.
+/// openraft lets a leader that is started again go on in its term. If its files lack entries that it has sent, it then gives others
+/// their numbers, and the members take them for those that they have. So it has to be elected anew, unless it is alone.
 async fn resign(id: RaftId, mut log: Log, machine: &mut Machine) -> Result<(), RaftError> {
     let known = StorageHelper::<TypeConfig, _, _>::new(&mut log, machine).get_membership().await;
     let known = known.map_err(|error| RaftError::Core(error.to_string()))?;
-    if known.effective().voter_ids().any(|voter| voter != id) {
+    if known.effective().nodes().any(|(member, _)| *member != id) {
         log.forget_victory(id);
     }
     Ok(())

@@ -63,7 +63,7 @@ impl Room {
     pub(super) async fn write<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,
-        work: impl Fn() -> W,
+        work: impl FnMut() -> W,
     ) -> Result<T, io::Error> {
         self.begun.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), self.clock.instant());
         let done = self.write_aside(path, work).await;
@@ -78,7 +78,7 @@ impl Room {
     pub(super) async fn write_aside<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,
-        work: impl Fn() -> W,
+        mut work: impl FnMut() -> W,
     ) -> Result<T, io::Error> {
         loop {
             match work().await {
