@@ -62,6 +62,8 @@ pub(super) struct Tip {
     pub appended: Option<LogId<RaftId>>,
     /// The index from which on entries may not be on the disk.
     pub unsynced: Option<u64>,
+    /// The last entry for which no other member is waited for any more.
+    pub accepted: Option<LogId<RaftId>>,
 }
 
 impl Tip {
@@ -433,6 +435,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     /// openraft applies nothing before this returns. What is committed is not saved: a leader tells it again.
     async fn save_committed(&mut self, committed: Option<LogId<RaftId>>) -> Result<(), Failure> {
+        self.tip.send_modify(|tip| tip.accepted = committed);
         if self.tip.borrow().has_synced(committed) {
             return Ok(());
         }

@@ -36,6 +36,9 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// So long the news that an entry is committed waits for another entry to take it along.
 const LINGER: Duration = Duration::from_millis(2);
+/// While entries follow each other without a break, a member whom the majority does without gets them no more often than this: many in
+/// one message, and for one sync. Twice that is what a write loses when it is needed after all.
+const SPARE_PAUSE: Duration = Duration::from_millis(5);
 
 /// When each member was last heard of, and who does not answer.
 #[derive(Debug, Clone)]
@@ -137,7 +140,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
         let Self { peers, heard, tip } = self.clone();
         let line = Arc::new(Line { peers, heard, target, addr: node.addr.clone() });
-        Connection { line, tip, delivery: None, has_delivered: false, confirmed: None }
+        Connection { line, tip, delivery: None, has_delivered: false, is_spare: false, confirmed: None }
     }
 }
 
@@ -158,6 +161,8 @@ pub(super) struct Connection {
     delivery: Option<Delivery>,
     /// The last message had entries, and the member has taken them.
     has_delivered: bool,
+    /// A majority had them before that.
+    is_spare: bool,
     /// Up to here the member has said that it has the log.
     confirmed: Option<LogId<RaftId>>,
 }
@@ -260,6 +265,9 @@ impl Line {
 impl Connection {
     /// Sends the entries up to `last`, or goes on waiting for the first of them.
     async fn deliver(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> Appended {
+        if std::mem::take(&mut self.is_spare) {
+            self.line.heard.clock.sleep(SPARE_PAUSE).await;
+        }
         let delivery = match self.delivery.take() {
             Some(begun) if begun.after == rpc.prev_log_id && begun.last <= last => begun,
             _ => {
@@ -334,6 +342,7 @@ impl RaftNetwork<TypeConfig> for Connection {
             None => self.line.call(Method::Append, &rpc, option.hard_ttl()).await,
         };
         self.has_delivered = last.is_some() && matches!(answer, Ok(AppendEntriesResponse::Success));
+        self.is_spare = self.has_delivered && last <= self.tip.borrow().accepted;
         match &answer {
             Ok(AppendEntriesResponse::Success) => self.confirmed = last.or(rpc.prev_log_id),
             Ok(AppendEntriesResponse::Conflict) if rpc.prev_log_id <= self.confirmed => {
