@@ -67,23 +67,26 @@ impl Reports {
 async fn commit(store: &dyn Store, clock: &dyn Clock, newest: BTreeMap<TaskId, TaskStatus>) -> Result<(), Status> {
     let newest: Vec<(TaskId, TaskStatus)> = newest.into_iter().collect();
     for chunk in newest.chunks(BATCH) {
-        let mut left_out = BTreeSet::new();
-        let changes = |view: &View, left_out: &BTreeSet<TaskId>| {
+        let mut settled = BTreeSet::new();
+        let changes = |view: &View, settled: &BTreeSet<TaskId>| {
             let changed = |(id, status): &(TaskId, TaskStatus)| reported(view.tasks().get(id)?, status, clock.now_ns());
-            let wanted = chunk.iter().filter(|(id, _)| !left_out.contains(id));
+            let wanted = chunk.iter().filter(|(id, _)| !settled.contains(id));
             wanted.filter_map(changed).collect::<Vec<_>>()
         };
         loop {
-            let tasks = changes(&store.view(), &left_out);
-            let Some(first) = tasks.first().map(|task| task.id.clone()) else { break };
+            let tasks = changes(&store.view(), &settled);
+            let ids: Vec<TaskId> = tasks.iter().map(|task| task.id.clone()).collect();
+            let Some(first) = ids.first().cloned() else { break };
             let units = tasks.into_iter().map(|task| vec![update(task)]);
             // What does not fit is news again the next time.
             let Some(part) = packed(units, BATCH).into_iter().next() else { break };
             match store.propose(part.actions).await {
-                Ok(_) | Err(ProposeError::Conflict(_)) => {}
+                // What is not written for the sake of an older manager would be news for ever.
+                Ok(_) => settled.extend(ids.into_iter().take(part.units)),
+                Err(ProposeError::Conflict(_)) => {}
                 Err(error @ ProposeError::TooLarge { .. }) if part.units == 1 => {
                     tracing::error!(task.id = %first, error = crate::error::chain(&error), "a report is left out");
-                    left_out.insert(first);
+                    settled.insert(first);
                 }
                 Err(error) => return Err(Status::unavailable(error.to_string())),
             }
@@ -95,7 +98,7 @@ async fn commit(store: &dyn Store, clock: &dyn Clock, newest: BTreeMap<TaskId, T
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::TaskState;
+    use crate::model::{Cluster, ContainerHealth, ContainerStatus, TaskState};
     use crate::store::TRANSACTION_BYTES_MAX;
     use crate::store::{MemoryStore, create};
 
@@ -105,6 +108,18 @@ mod tests {
 
     fn task(state: TaskState) -> Task {
         Task { id: "t".into(), status: status(state), ..Task::default() }
+    }
+
+    #[tokio::test]
+    async fn a_report_is_done_with_though_a_manager_does_not_know_all_of_it() {
+        let store = MemoryStore::new();
+        let cluster = Cluster { id: "c".into(), level: 0, ..Cluster::default() };
+        store.propose(vec![create(cluster), create(task(TaskState::Starting))]).await.unwrap();
+        store.heed_level();
+        let container = ContainerStatus { health: ContainerHealth::Healthy.into(), ..ContainerStatus::default() };
+        let report = TaskStatus { container: Some(container), ..status(TaskState::Running) };
+        commit(&store, &crate::surroundings::SystemClock, BTreeMap::from([("t".into(), report)])).await.unwrap();
+        assert_eq!(store.view().tasks()["t"].state(), TaskState::Running);
     }
 
     #[tokio::test]
