@@ -65,6 +65,13 @@ impl Prober {
         self.running.is_none() && now >= self.next
     }
 
+    /// Gives a probe its time anew that has stood still with the container.
+    pub(super) fn resume(&mut self, now: Instant) {
+        if let Some(running) = &mut self.running {
+            running.deadline = now + health::timeout(&self.check);
+        }
+    }
+
     /// Ends a probe that takes too long. Its end comes as any other.
     pub(super) fn expire(&mut self, now: Instant) {
         if let Some(running) = self.running.as_mut().filter(|running| !running.timed_out && now >= running.deadline) {
@@ -166,6 +173,30 @@ mod tests {
 
     use super::*;
     use crate::kernel::status;
+
+    #[test]
+    fn a_pause_does_not_count_against_a_probe() {
+        let check = HealthCheck {
+            test: Vec::new(),
+            interval_ns: 0,
+            timeout_ns: 1_000_000_000,
+            start_period_ns: 0,
+            start_interval_ns: 0,
+            retries: 1,
+        };
+        let (mut prober, now) = (Prober::new(check, Duration::ZERO), Instant::now());
+        prober.running = Some(Running {
+            process: Underway { pid: i32::MAX, channel: status::pair().unwrap().0, report: status::Report::default() },
+            output: None,
+            text: Vec::new(),
+            start: Timestamp::UNIX_EPOCH,
+            deadline: now,
+            timed_out: false,
+        });
+        prober.resume(now);
+        prober.expire(now);
+        assert_eq!(prober.deadline(), Some(now + Duration::from_secs(1)));
+    }
 
     #[test]
     fn output_without_end_leaves_time_for_the_deadline() {

@@ -225,6 +225,9 @@ impl Shim {
         } else {
             cgroup.thaw()?;
             self.state.status = Status::Running;
+            if let Some(prober) = self.phase.life_mut().and_then(|life| life.prober.as_mut()) {
+                prober.resume(Instant::now());
+            }
         }
         // Whoever held it until now has nothing to let go any more.
         for index in self.clients.indices() {
