@@ -11,12 +11,15 @@ use crate::error::Result;
 use crate::files::NetPaths;
 use crate::model::Family;
 use crate::observe::host_link_names;
-use crate::sysctl;
+use crate::{sys, sysctl};
 
 /// The setting that makes a machine a router.
 pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
 /// The same for IPv6.
 pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
+
+/// Begins the file's line of the links that were there, by index: one that is renamed is not new. The other lines are settings.
+const PRESENT: &str = "links ";
 
 /// That of a family.
 pub(crate) fn setting(family: Family) -> &'static str {
@@ -34,7 +37,11 @@ pub(crate) fn is_ours(paths: &NetPaths, family: Family) -> bool {
 /// Comes before forwarding is switched on.
 pub(crate) fn prepare(paths: &NetPaths, family: Family) -> Result<()> {
     let marker = paths.forwarding(family);
-    fs::write(&marker, forwarding_links(family).join("\n")).map_err(FileError::context("write", marker))?;
+    let mut lines = forwarding_links(family);
+    if lines.contains(&of_link(family, "default")) {
+        lines.extend(present_links());
+    }
+    fs::write(&marker, lines.join("\n")).map_err(FileError::context("write", marker))?;
     if family == Family::Ipv6 {
         keep_router_advertisements();
     }
@@ -45,9 +52,12 @@ pub(crate) fn prepare(paths: &NetPaths, family: Family) -> Result<()> {
 pub(crate) fn end(paths: &NetPaths, family: Family) {
     let marker = paths.forwarding(family);
     let Ok(of_owner) = fs::read_to_string(&marker) else { return };
+    let present = of_owner.lines().find_map(|line| line.strip_prefix(PRESENT));
+    let of_new = present.map(|present| new_forwarding_links(family, present)).unwrap_or_default();
+    let settings = of_owner.lines().filter(|line| !line.starts_with(PRESENT));
     let ended = switch_forwarding_off(family);
     // A link may have gone since.
-    of_owner.lines().for_each(|setting| drop(sysctl::write(setting, "1")));
+    settings.chain(of_new.iter().map(String::as_str)).for_each(|setting| drop(sysctl::write(setting, "1")));
     if let Err(failure) = ended.and_then(|()| fs::remove_file(&marker)) {
         tracing::warn!(%failure, "this machine may go on to forward");
     }
@@ -55,11 +65,33 @@ pub(crate) fn end(paths: &NetPaths, family: Family) {
 
 /// The settings by which single links forward, and those that are yet to come. That of the machine overwrites them.
 fn forwarding_links(family: Family) -> Vec<String> {
-    let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
     let links = host_link_names().unwrap_or_default();
     let links = links.iter().map(String::as_str).chain(["default"]);
-    let settings = links.map(|link| format!("net/{part}/conf/{link}/forwarding"));
-    settings.filter(|setting| sysctl::read(setting).is_ok_and(|value| value.trim() == "1")).collect()
+    links.map(|link| of_link(family, link)).filter(|setting| is_on(setting)).collect()
+}
+
+/// The line by which later links are known, for a machine on which those would forward without us.
+fn present_links() -> Option<String> {
+    let links = host_link_names().ok()?;
+    let indices = links.iter().filter_map(|link| sys::index_of(link).ok()).map(|index| index.to_string());
+    Some(format!("{PRESENT}{}", indices.collect::<Vec<_>>().join(" ")))
+}
+
+/// The settings of the links that have come since, but for those that their owner has told not to forward.
+fn new_forwarding_links(family: Family, present: &str) -> Vec<String> {
+    let present: Vec<u32> = present.split(' ').filter_map(|index| index.parse().ok()).collect();
+    let links = host_link_names().unwrap_or_default();
+    let new = links.iter().filter(|link| sys::index_of(link).is_ok_and(|index| !present.contains(&index)));
+    new.map(|link| of_link(family, link)).filter(|setting| is_on(setting)).collect()
+}
+
+fn of_link(family: Family, link: &str) -> String {
+    let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
+    format!("net/{part}/conf/{link}/forwarding")
+}
+
+fn is_on(setting: &str) -> bool {
+    sysctl::read(setting).is_ok_and(|value| value.trim() == "1")
 }
 
 /// With that of IPv4 the kernel would begin to follow redirects, whatever the machine's owner had set.

@@ -101,13 +101,19 @@ pub(crate) fn legacy_filter() -> io::Result<([u32; 5], Vec<u8>)> {
     Ok((policies, table.split_off(ENTRIES_LENGTH)))
 }
 
-/// `SIOCGIFFLAGS` and `SIOCGIFMTU` of linux/sockios.h.
+/// `SIOCGIFFLAGS`, `SIOCGIFMTU` and `SIOCGIFINDEX` of linux/sockios.h.
 const SIOCGIFFLAGS: nix::libc::Ioctl = 0x8913;
 const SIOCGIFMTU: nix::libc::Ioctl = 0x8921;
+const SIOCGIFINDEX: nix::libc::Ioctl = 0x8933;
 
 /// MTU of a link of this thread's namespace, in octets.
 pub(crate) fn mtu_of(link: &str) -> io::Result<u32> {
     number_of(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFMTU).map(u32::from_ne_bytes)
+}
+
+/// Index of a link of this thread's namespace.
+pub(crate) fn index_of(link: &str) -> io::Result<u32> {
+    number_of(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFINDEX).map(u32::from_ne_bytes)
 }
 
 /// Whether a link of a socket's namespace is there and up. Unlike netlink, this waits for nobody who changes links.
@@ -116,7 +122,7 @@ pub(crate) fn is_up(socket: &UdpSocket, link: &str) -> bool {
     flags.is_ok_and(|flags| i32::from(flags) & nix::libc::IFF_UP != 0)
 }
 
-/// The answer to one of these two questions.
+/// The answer to one of these questions.
 fn number_of(socket: &UdpSocket, link: &str, question: nix::libc::Ioctl) -> io::Result<[u8; 4]> {
     /// `struct ifreq` of linux/if.h, where it holds a number.
     #[repr(C)]

@@ -211,11 +211,15 @@ fn after_its_last_container_a_machine_forwards_as_it_did_before() {
             std::fs::write("/proc/sys/net/ipv4/ip_forward", before).unwrap();
             std::fs::write("/proc/sys/net/ipv4/conf/default/forwarding", of_new).unwrap();
             std::fs::write("/proc/sys/net/ipv4/conf/lo/forwarding", "1").unwrap();
+            run("sh", &["-ec", "ip link add old type bridge; echo 0 >/proc/sys/net/ipv4/conf/old/forwarding"]);
             machine.net.connect(&container(&machine, number, "bridge")).unwrap();
             assert_eq!(read("ip_forward"), "1\n");
+            run("sh", &["-ec", "ip link add new type bridge; ip link set old name renamed"]);
             machine.net.disconnect(&common::id(number)).unwrap();
             assert_eq!(["ip_forward", "conf/all/accept_redirects"].map(read), [before, "0\n"]);
             assert_eq!(["conf/default/forwarding", "conf/lo/forwarding"].map(read), [of_new, "1\n"]);
+            assert_eq!(["conf/new/forwarding", "conf/renamed/forwarding"].map(read), [of_new, "0\n"]);
+            run("sh", &["-ec", "ip link del new; ip link del renamed"]);
             assert!(machine.net.diagnose().unwrap().iter().all(|finding| !finding.problem.contains("ip_forward")));
         }
     });
