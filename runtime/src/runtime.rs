@@ -19,7 +19,6 @@ use crate::error::{DisplayChain, Error, Result};
 use crate::files::{self, FileLock};
 use crate::kernel::cgroup::{self, Hierarchy};
 use crate::lifecycle::docker_settings::address_pools;
-use crate::lifecycle::heal::unhealed;
 use crate::records::config::{ContainerRecord, MountPoint, MountType};
 use crate::records::list::Kept;
 use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
@@ -166,7 +165,7 @@ impl Runtime {
                 return Err(error);
             }
             // That may last, and an agent has to learn that its task has ended.
-            let found = self.load(&id)?.map(|(record, state)| (record, unhealed(state)));
+            let found = self.load(&id)?.map(|(record, state)| (record, self.unhealed(&id, state)));
             return found.filter(|(_, state)| !state.status.is_active()).ok_or(error);
         }
         match self.load(&id)? {

@@ -134,7 +134,7 @@ impl Runtime {
             }
         };
         let state = match self.state(id) {
-            Ok(state) if healed.is_err() => unhealed(state?),
+            Ok(state) if healed.is_err() => self.unhealed(id, state?),
             Ok(state) => state?,
             Err(error) => {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "state not known");
@@ -374,8 +374,13 @@ impl Runtime {
         let rebooted = !state.boot_id.is_empty() && state.boot_id != skep_common::procfs::boot_id();
         let was_active = state.status.is_active();
         tracing::warn!(container.id = %id, rebooted, "healing");
+        if let Some(ended) = self.last_word(id, &state) {
+            state = ended;
+        }
+        let is_cut_short = state.status.is_active();
+        let exit_code = if is_cut_short { KILLED } else { state.exit_code };
         // What ended with the machine did not end now.
-        let died = was_active && !rebooted;
+        let died = is_cut_short && !rebooted;
         let remove = record.config.auto_remove && state.started_at.is_some();
         // An ordinary user's containers may have no cgroup by which their processes would be found.
         if let Some(init) = state.init.filter(|_| !rebooted)
@@ -394,8 +399,8 @@ impl Runtime {
         let resumes = was_active
             && !rebooted
             && !state.stopped_by_user
-            && restart_wanted(record.config.restart, KILLED, state.restart_count);
-        if was_active {
+            && restart_wanted(record.config.restart, exit_code, state.restart_count);
+        if is_cut_short {
             state = ContainerState {
                 status: Status::Exited,
                 exit_code: if rebooted || damaged { LOST } else { KILLED },
@@ -413,10 +418,27 @@ impl Runtime {
         state.shim = None;
         state.restart_count += u32::from(resumes);
         state.store(&self.paths(id), Durability::Durable)?;
+        self.forget_last_word(id);
         if died {
             self.tell_end(&record, &state, state.exit_code);
         }
         Ok(resumes)
+    }
+
+    /// How a container has ended, if the shim that `state` names could not put that on record.
+    fn last_word(&self, id: &str, state: &ContainerState) -> Option<ContainerState> {
+        let ended = files::load::<ContainerState>(&self.roots().ended().join(id)).ok()??;
+        (ended.shim == state.shim && ended.boot_id == state.boot_id).then_some(ContainerState { shim: None, ..ended })
+    }
+
+    /// One that stays does no harm: it counts for no other shim.
+    pub(crate) fn forget_last_word(&self, id: &str) {
+        files::remove_file(&self.roots().ended().join(id)).ok();
+    }
+
+    /// How a container stands that cannot be healed.
+    pub(crate) fn unhealed(&self, id: &str, state: ContainerState) -> ContainerState {
+        self.last_word(id, &state).unwrap_or_else(|| presumed(state))
     }
 
     /// Says in the journal what the shim could not.
@@ -510,8 +532,8 @@ impl Runtime {
     }
 }
 
-/// How a container stands that cannot be healed: without its processes it has ended, by the code that healing is going to give it.
-pub(crate) fn unhealed(state: ContainerState) -> ContainerState {
+/// Where its shim has left no word: without its processes a container has ended, by the code that healing is going to give it.
+fn presumed(state: ContainerState) -> ContainerState {
     let rebooted = state.boot_id != skep_common::procfs::boot_id();
     let lives = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
     if lives || !state.status.is_active() {

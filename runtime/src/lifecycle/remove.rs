@@ -150,6 +150,7 @@ impl Runtime {
             }
         }
         ahead::turn_away(self.roots(), id);
+        self.forget_last_word(id);
         quota::release(&paths.directory, &paths.upper());
         files::remove_tree(&paths.directory)?;
         if let Some(record) = &record {

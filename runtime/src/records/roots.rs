@@ -22,6 +22,7 @@
 //!     shim.sock                    control socket of the shim, mode 0600
 //!     rootfs/ bundle/ state/       mount point and libcontainer's own files
 //!   volumes/<name>/                who uses a volume that is elsewhere: see crate::lifecycle::volumes
+//!   ended/<id>                     what a shim could not write to state.json at its end, until that is healed
 //!   filters/                       compiled seccomp filters
 //!   ahead/                         who waits for a container to be started: see crate::streams::ahead
 //!   events/                        see crate::events
@@ -123,6 +124,11 @@ impl Roots {
 
     pub(crate) fn ahead(&self) -> PathBuf {
         self.run_root.join("ahead")
+    }
+
+    /// How containers have ended whose disk did not take it.
+    pub(crate) fn ended(&self) -> PathBuf {
+        self.run_root.join("ended")
     }
 
     pub(crate) fn events(&self) -> PathBuf {

@@ -9,9 +9,10 @@ use nix::sys::signal::Signal;
 use super::life::Phase;
 use super::{Shim, restart};
 use crate::error::{DisplayChain, Error, Result};
+use crate::files::{self, Durability};
 use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::process;
-use crate::records::state::Status;
+use crate::records::state::{ContainerState, ProcessId, Status};
 use crate::runtime::Runtime;
 use crate::streams::control::{Ended, kind};
 
@@ -62,10 +63,21 @@ impl Shim {
             tracing::error!(container.id = %self.place.id, error = %DisplayChain(&error), "not everything was torn down");
         }
         if self.place.paths.record().exists() {
-            self.state.shim = None;
+            let shim = self.state.shim.take();
             // After a power cut a shim of before means the same.
-            self.save_soon();
+            let written = self.store(Durability::Whole);
+            if written.is_err() {
+                self.told(self.leave_word(shim));
+            }
+            self.told(written);
         }
+    }
+
+    /// Who finds this shim gone and the container said to run would take both for killed.
+    fn leave_word(&self, shim: Option<ProcessId>) -> Result<()> {
+        let directory = self.place.roots.ended();
+        files::make_directory(&directory)?;
+        files::store_for_now(&directory.join(&self.place.id), &ContainerState { shim, ..self.state.clone() })
     }
 
     /// In the mount namespace of its starter: what is mounted for the container is mounted there.

@@ -27,6 +27,7 @@ pub(crate) const ALL: &[Case] = &[
     ("a_full_disk_keeps_no_container_from_ending", a_full_disk_keeps_no_container_from_ending),
     ("a_killed_shim_is_followed_by_another_where_the_policy_says_so", a_killed_shim_is_followed_by_another),
     ("an_end_is_seen_on_a_read_only_disk", an_end_is_seen_on_a_read_only_disk),
+    ("an_exit_code_outlasts_a_read_only_disk", an_exit_code_outlasts_a_read_only_disk),
     ("nothing_keeps_a_container_from_ending", nothing_keeps_a_container_from_ending),
     ("whoever_waits_learns_of_a_killed_shim", whoever_waits_learns_of_a_killed_shim),
     ("an_attached_client_learns_of_a_killed_shim", an_attached_client_learns_of_a_killed_shim),
@@ -186,6 +187,27 @@ fn an_end_is_seen_on_a_read_only_disk(node: &Node) {
     umount2(&directory, MntFlags::MNT_DETACH).unwrap();
     assert_eq!([listed.unwrap()[0].state.status, found.unwrap().1.status], [Status::Exited; 2]);
     assert_eq!(node.state(&id).status, Status::Exited);
+}
+
+fn an_exit_code_outlasts_a_read_only_disk(node: &Node) {
+    let id = node.run(&node.shell("trap 'exit 7' TERM; echo ready; while :; do sleep 0.1; done"));
+    node.until_printed(&id, "ready");
+    let (state, directory) = (node.state(&id), node.runtime.roots().root.join("containers").join(&id));
+    let running = fs::read(directory.join("state.json")).unwrap();
+    let writable = fs::File::open(&directory).unwrap();
+    for more in [MsFlags::empty(), MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY] {
+        mount(Some(&directory), &directory, None::<&str>, MsFlags::MS_BIND | more, None::<&str>).unwrap();
+    }
+    kill(Pid::from_raw(state.init.unwrap().pid), Signal::SIGTERM).unwrap();
+    while state.shim.unwrap().is_alive() {
+        std::thread::yield_now();
+    }
+    // Its shim has mounts of its own, but for the last time that it writes.
+    fs::write(format!("/proc/self/fd/{}/state.json", writable.as_raw_fd()), running).unwrap();
+    let (listed, found) = (node.runtime.list(true), node.runtime.record(&id));
+    umount2(&directory, MntFlags::MNT_DETACH).unwrap();
+    assert_eq!([listed.unwrap()[0].state.exit_code, found.unwrap().1.exit_code, node.state(&id).exit_code], [7; 3]);
+    assert!(!node.runtime.roots().run_root.join("ended").join(&id).exists());
 }
 
 fn a_killed_shim_is_followed_by_another(node: &Node) {
