@@ -6,6 +6,7 @@
 pub(crate) mod access;
 mod address;
 mod complaints;
+mod corked;
 pub(crate) mod https;
 mod identity;
 mod managers;
@@ -17,6 +18,7 @@ mod tls;
 pub use address::address_towards;
 pub(crate) use address::{join_host_port, parse as parse_address};
 pub(crate) use complaints::Complaints;
+pub(crate) use corked::Corked;
 pub use identity::Caller;
 pub(crate) use identity::{IdentityError, identity_of, unit_of};
 pub(crate) use managers::Managers;
