@@ -76,7 +76,9 @@ check: ## format, lints, documentation, licences; changes nothing
 
 bench: build ## against docker, podman, crun and runc, and what is promised; a part, soon: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, churn, api
 	$(CARGO) build --locked -p skep-tests --bin skep-bench
-	$(BUILD) -p skep-cli -p skep-engine -p skep-net --example writes --example changes
+	$(BUILD) -p skep-cli -p skep-engine --example writes
+	@# Apart: the tests of net want another tokio, with which all else would be compiled again.
+	$(BUILD) -p skep-net --example changes
 	@# As users have it: more of a file is in memory as long as it is where the linker has written it.
 	install -D "$(SKEP_BIN)" "$(TARGET)/bench/skep"
 	install -D -t "$(TARGET)/bench/examples" "$(dir $(RELEASE))examples/"{writes,changes}
