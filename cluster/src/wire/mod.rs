@@ -32,12 +32,23 @@ pub(crate) use tls::{bootstrap_client, is_signed_by, outside_client, verify};
 use std::net::SocketAddr;
 
 use skep_common::ErrorKind;
+use socket2::SockRef;
+use tokio::net::TcpStream;
 
 /// What one call has on its way that nobody has read yet: whoever is slow fills this, and not the connection.
 const CALL_WINDOW: u32 = 256 << 10;
 /// The same of all calls on a connection. One reader of logs leaves a call unread for each task or node, and a manager passes
 /// those of all its nodes on together: once this is full, no call on the connection gets on.
 const CONNECTION_WINDOW: u32 = 1024 * CALL_WINDOW;
+/// What the kernel takes beyond what it can send at once. Heartbeats and signs of life wait behind it, and by itself it takes what
+/// a slow link needs many seconds for.
+const UNSENT_BYTES_MAX: u32 = 32 << 10;
+
+/// Has small messages leave soon, also beside large ones. A connection works without it.
+fn make_prompt(stream: &TcpStream) {
+    let _ = stream.set_nodelay(true);
+    let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+}
 
 /// A failed call in one line: what the peer said, or why it could not be asked.
 pub(crate) fn explain(status: &tonic::Status) -> String {

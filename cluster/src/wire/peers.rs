@@ -204,7 +204,7 @@ async fn connect(
     at_once: usize,
 ) -> io::Result<TlsStream<BufReader<TcpStream>>> {
     let stream = TcpStream::connect(target).await?;
-    stream.set_nodelay(true)?;
+    super::make_prompt(&stream);
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, BufReader::with_capacity(at_once, stream)).await
 }

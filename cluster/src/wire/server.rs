@@ -337,7 +337,7 @@ async fn shake_hands(
     addr: SocketAddr,
     entrance: &Entrance,
 ) -> Result<(TlsStream<TcpStream>, Peer), String> {
-    let _ = stream.set_nodelay(true);
+    super::make_prompt(&stream);
     let credentials = entrance.tls.current();
     let handshake = TlsAcceptor::from(credentials.server.clone()).accept(stream);
     let stream = match entrance.clock.limit(entrance.timing.connect(), handshake).await {
@@ -506,6 +506,19 @@ mod tests {
         let client = credentials(&root, "other", NODE_VALIDITY, now);
         let (said, _) = handshake(server(), async |stream| in_tls(stream, client).await).await;
         assert_eq!(said, Err("the certificate is of another swarm (other)".into()));
+    }
+
+    #[tokio::test]
+    async fn a_sign_of_life_waits_behind_little() {
+        let now = SystemTime::now();
+        let tls = Arc::new(Tls::new(credentials(&new_root(now).unwrap(), "c", NODE_VALIDITY, now)));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        drop(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let (stream, addr) = listener.accept().await.unwrap();
+        let socket = SockRef::from(&stream).try_clone().unwrap();
+        let entrance = Entrance { tls, timing: timing(), clock: Surroundings::system().clock };
+        assert!(shake_hands(stream, addr, &entrance).await.is_err());
+        assert_eq!(socket.tcp_notsent_lowat().unwrap(), crate::wire::UNSENT_BYTES_MAX);
     }
 
     #[tokio::test]
