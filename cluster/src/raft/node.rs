@@ -35,8 +35,8 @@ const ENTRIES_KEPT: u64 = 500;
 const LOG_BYTES_KEPT: usize = 16 << 20;
 /// With so many bytes of entries a snapshot is due, however few they are.
 const LOG_BYTES_MAX: usize = 64 << 20;
-/// A part of a snapshot, before it is encoded.
-const SNAPSHOT_PART_BYTES: u64 = 1 << 20;
+/// A part of a snapshot, before it is encoded, which makes it up to four times as large. One that is late has the whole begun anew.
+const SNAPSHOT_PART_BYTES: u64 = 128 << 10;
 /// The largest transaction; the callers split theirs well below it.
 const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 

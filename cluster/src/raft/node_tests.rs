@@ -243,6 +243,13 @@ async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
     second.stop().await;
 }
 
+#[test]
+fn a_part_of_a_snapshot_gets_over_a_megabit_link_in_time() {
+    let part = vec![u8::MAX; usize::try_from(SNAPSHOT_PART_BYTES).unwrap()];
+    let bits = 8 * form::Form::Json.write(&part).unwrap().len() as u64;
+    assert!(Duration::from_micros(bits) < Timing::default().request() / 2);
+}
+
 async fn three(directory: &TempDir) -> [TestMember; 3] {
     three_of(directory, &new_root(SystemTime::now()).unwrap()).await
 }
