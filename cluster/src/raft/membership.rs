@@ -117,8 +117,11 @@ impl RaftNode {
             // It has moved. Messages name the member that they are meant for, so that nobody is taken for another.
             self.change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
-        if !known.is_some_and(|member| member.voter) {
+        // Not for a learner that asks again: at every change openraft begins anew with the snapshot that is on its way.
+        if known.is_none() {
             self.change(ChangeMembers::AddNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
+        }
+        if !known.is_some_and(|member| member.voter) {
             self.catch_up(raft_id).await?;
             self.change(ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]))).await?;
         }

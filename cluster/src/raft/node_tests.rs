@@ -250,6 +250,23 @@ fn a_part_of_a_snapshot_gets_over_a_megabit_link_in_time() {
     assert!(Duration::from_micros(bits) < Timing::default().request() / 2);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_that_asks_again_is_not_added_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = new_root(SystemTime::now()).unwrap();
+    let first = member(&directory, &root, "a", listener().await).await;
+    first.node.initialize().await.unwrap();
+    first.leads().await;
+    first.write(0..1).await;
+    let second = member(&directory, &root, "b", listener().await).await;
+    let node = Node { node_id: "b".into(), addr: second.node.settings.addr.clone() };
+    let added = first.node.raft.add_learner(second.node.id(), node.clone(), true).await.unwrap().log_id;
+    first.node.add_member(second.node.id(), node).await.unwrap();
+    assert_eq!(first.node.log.last_log_id().unwrap().index, added.index + 2, "the two steps to a voter");
+    first.stop().await;
+    second.stop().await;
+}
+
 async fn three(directory: &TempDir) -> [TestMember; 3] {
     three_of(directory, &new_root(SystemTime::now()).unwrap()).await
 }
