@@ -10,12 +10,18 @@ pub(crate) const LOOKS_APART: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Timing {
     factor: f64,
+    has_large_frames: bool,
 }
 
 impl Timing {
     /// Limits multiplied by `factor`; what is not a positive number counts as 1.
     pub fn scaled(factor: f64) -> Self {
-        Self { factor: if factor.is_finite() && factor > 0.0 { factor } else { 1.0 } }
+        Self { factor: if factor.is_finite() && factor > 0.0 { factor } else { 1.0 }, has_large_frames: false }
+    }
+
+    /// The same for connections that carry images: a sign of life waits behind a frame or two, which take seconds on a slow link.
+    pub(crate) fn with_large_frames(self) -> Self {
+        Self { has_large_frames: true, ..self }
     }
 
     /// Time between two heartbeats of the raft leader.
@@ -62,7 +68,7 @@ impl Timing {
 
     /// A connection that gives no sign of life within this time is taken for dead.
     pub(crate) fn sign_of_life(self) -> Duration {
-        self.scale(2500)
+        self.scale(if self.has_large_frames { 20_000 } else { 2500 })
     }
 
     /// How long a node whose session broke has to register again, before its tasks are started elsewhere. Nodes notice
@@ -140,7 +146,7 @@ impl Timing {
 
 impl Default for Timing {
     fn default() -> Self {
-        Self { factor: 1.0 }
+        Self::scaled(1.0)
     }
 }
 

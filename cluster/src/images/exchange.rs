@@ -89,7 +89,7 @@ impl Exchange {
         let Some(listener) = listener else { return };
         let (tls, timing, clock) = (self.shared.tls.clone(), self.shared.timing, self.shared.clock.clone());
         let routes = beside.add_service(LayersServer::new(self.clone())).prepare();
-        let serving = wire::serve(listener, tls, timing, clock, routes, stop.clone());
+        let serving = wire::serve(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
         let telling = async {
             // Cancel safe: who leads is told anew by the next agent.
             tokio::select! {
@@ -196,7 +196,14 @@ impl Shared {
         let reason = match self.clock.limit(limit, connecting).await {
             Ok(Ok(channel)) => {
                 let (clock, patience) = (self.clock.clone(), self.timing.request());
-                return Some(Arc::new(Peer { node, image: image.to_owned(), channel, clock, patience }));
+                return Some(Arc::new(Peer {
+                    node,
+                    image: image.to_owned(),
+                    channel,
+                    clock,
+                    patience,
+                    received: Arc::default(),
+                }));
             }
             Ok(Err(error)) => crate::error::chain(&error),
             Err(late) => late.to_string(),

@@ -1,7 +1,9 @@
 //! Another node, asked for what an image consists of.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,15 +28,23 @@ pub(super) struct Peer {
     pub(super) clock: Arc<dyn Clock>,
     /// So long it may say nothing.
     pub(super) patience: Duration,
+    /// Bytes of all parts together: they take turns on one connection.
+    pub(super) received: Arc<AtomicUsize>,
 }
 
 type Reading = (Peer, Streaming<LayerPart>);
 
 impl Peer {
     async fn heard<T>(&self, answer: impl Future<Output = Result<T, Status>>) -> io::Result<T> {
-        match self.clock.limit(self.patience, answer).await {
-            Ok(answer) => answer.map_err(|status| io::Error::other(wire::explain(&status))),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("nothing comes from node {}", self.node))),
+        let mut answer = pin!(answer);
+        loop {
+            let before = self.received.load(Ordering::Relaxed);
+            if let Ok(answer) = self.clock.limit(self.patience, answer.as_mut()).await {
+                return answer.map_err(|status| io::Error::other(wire::explain(&status)));
+            }
+            if self.received.load(Ordering::Relaxed) == before {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("nothing comes from node {}", self.node)));
+            }
         }
     }
 }
@@ -53,5 +63,29 @@ impl ImagePeer for Peer {
 
 async fn next((peer, mut pieces): Reading) -> io::Result<Option<(Bytes, Reading)>> {
     let piece = peer.heard(pieces.message()).await?;
+    peer.received.fetch_add(piece.as_ref().map_or(0, |piece| piece.data.len()), Ordering::Relaxed);
     Ok(piece.map(|piece| (piece.data, (peer, pieces))))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::surroundings::HandClock;
+
+    #[tokio::test]
+    async fn a_node_is_not_silent_while_it_sends_another_part() {
+        let (hands, patience) = (HandClock::at(1), Duration::from_secs(10));
+        let channel = Channel::from_static("http://node").connect_lazy();
+        let clock = Arc::new(hands.clone());
+        let peer = Peer { node: "n".into(), image: String::new(), channel, clock, patience, received: Arc::default() };
+        let mut waiting = Box::pin(peer.heard(std::future::pending::<Result<(), Status>>()));
+        assert!((&mut waiting).now_or_never().is_none());
+        peer.received.fetch_add(1, Ordering::Relaxed);
+        hands.advance(patience);
+        assert!((&mut waiting).now_or_never().is_none());
+        hands.advance(patience);
+        assert_eq!(waiting.await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
 }

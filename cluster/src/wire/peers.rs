@@ -175,7 +175,7 @@ pub(crate) async fn channel_to_node(
         let (config, node) = (config.clone(), node.clone());
         async move { connect(target, config, &node, BULK_BYTES as usize).await.map(TokioIo::new) }
     });
-    let endpoint = endpoint(target, timing).map_err(io::Error::other)?;
+    let endpoint = endpoint(target, timing.with_large_frames()).map_err(io::Error::other)?;
     let endpoint = endpoint.max_frame_size(BULK_BYTES).initial_stream_window_size(BULK_WINDOW);
     endpoint.connect_with_connector(connector).await.map_err(io::Error::other)
 }
