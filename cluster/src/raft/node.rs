@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError as CoreError};
 use openraft::{Config, Raft, RaftMetrics, ServerState, SnapshotPolicy, StorageHelper};
 use prost::Message;
@@ -39,6 +40,8 @@ const LOG_BYTES_MAX: usize = 64 << 20;
 const SNAPSHOT_PART_BYTES: u64 = 128 << 10;
 /// The largest transaction; the callers split theirs well below it.
 const TRANSACTION_BYTES_MAX: usize = 8 << 20;
+/// So many transactions that are late are remembered: each writer has one at most.
+const LATE_MAX: usize = 16;
 
 /// openraft reports several times for each entry. Whoever has just read a report reads the next no sooner than this.
 const REPORTS_APART: Duration = Duration::from_millis(5);
@@ -106,6 +109,8 @@ pub(crate) struct RaftNode {
     room: Room,
     /// Bytes of the transactions that are on their way to the log.
     submitted: Arc<AtomicUsize>,
+    /// The newest first.
+    late: Mutex<Vec<Proposal>>,
     pub(super) heard: Heard,
     views: watch::Receiver<Arc<View>>,
     leadership: watch::Receiver<Leadership>,
@@ -182,6 +187,7 @@ impl RaftNode {
             snapshots: kept,
             room,
             submitted: Arc::default(),
+            late: Mutex::default(),
             heard,
             views,
             leadership,
@@ -347,6 +353,31 @@ impl RaftNode {
         }
     }
 
+    /// What becomes of it in time. One that is late and has a name is kept for who submits it again.
+    async fn outcome(&self, mut proposal: Proposal) -> Result<u64, ProposeError> {
+        let Ok(outcome) = self.limit(self.settings.timing.proposal(), &mut proposal.written).await else {
+            if !proposal.transaction.request_id.is_empty() {
+                let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
+                late.insert(0, proposal);
+                late.truncate(LATE_MAX);
+            }
+            return Err(ProposeError::NoQuorum);
+        };
+        let Surroundings { clock, measures, .. } = &self.settings.surroundings;
+        outcome.inspect(|_| measures.committed(clock.instant().saturating_duration_since(proposal.begun)))
+    }
+
+    /// The same transaction, if it was late in this term: a copy behind it would be later still, and hold up all others.
+    fn take_late(&self, term: u64, transaction: &StoreTransaction) -> Option<Proposal> {
+        let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
+        late.retain(|earlier| earlier.term == term);
+        let place = late.iter_mut().position(|earlier| {
+            earlier.transaction.time_ns = transaction.time_ns;
+            earlier.transaction == *transaction
+        })?;
+        Some(late.remove(place))
+    }
+
     async fn make_room(&self, bytes: usize) -> Result<(), ProposeError> {
         if self.log.has_room(bytes) {
             return Ok(());
@@ -386,36 +417,45 @@ impl Store for RaftNode {
             self.settings.surroundings.clock.sleep(self.settings.timing.scale(500)).await;
             return Ok(self.view().version());
         }
+        let term = self.leadership.borrow().term;
         transaction.time_ns = self.settings.surroundings.clock.now_ns();
-        let transaction = transaction.encode_to_vec();
-        if transaction.len() > TRANSACTION_BYTES_MAX {
-            return Err(ProposeError::TooLarge { bytes: transaction.len() });
+        if let Some(earlier) = self.take_late(term, &transaction) {
+            return self.outcome(earlier).await;
+        }
+        let encoded = transaction.encode_to_vec();
+        if encoded.len() > TRANSACTION_BYTES_MAX {
+            return Err(ProposeError::TooLarge { bytes: encoded.len() });
         }
         // There is room for all that are on their way, and always for what a leader begins with.
-        let submitted = Submitted::new(&self.submitted, transaction.len());
+        let submitted = Submitted::new(&self.submitted, encoded.len());
         if !is_empty {
             // Where the disk hangs, raft is to wait for it, too: then another is elected.
             self.limit(self.settings.timing.proposal(), self.make_room(submitted.together)).await.unwrap_or(Ok(()))?;
         }
-        let clock = &self.settings.surroundings.clock;
-        let begun = clock.instant();
-        let write = self.raft.client_write(Transaction(transaction.into()));
-        match self.limit(self.settings.timing.proposal(), write).await {
-            Err(_) => Err(ProposeError::NoQuorum),
-            Ok(Ok(written)) => match written.data.refused {
-                Some(refused) => Err(refused.into()),
-                None => {
-                    let took = clock.instant().saturating_duration_since(begun);
-                    self.settings.surroundings.measures.committed(took);
-                    Ok(written.data.version)
-                }
-            },
-            Ok(Err(CoreError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
-                Err(ProposeError::NotLeader { leader: forward.leader_node.map(|node| node.addr) })
-            }
-            Ok(Err(error)) => Err(ProposeError::Stopped(error.to_string())),
-        }
+        let written = Box::pin(commit(self.raft.clone(), Transaction(encoded.into())));
+        self.outcome(Proposal { term, transaction, begun: self.settings.surroundings.clock.instant(), written }).await
     }
+}
+
+async fn commit(raft: Raft<TypeConfig>, transaction: Transaction) -> Result<u64, ProposeError> {
+    match raft.client_write(transaction).await {
+        Ok(written) => match written.data.refused {
+            Some(refused) => Err(refused.into()),
+            None => Ok(written.data.version),
+        },
+        Err(CoreError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+            Err(ProposeError::NotLeader { leader: forward.leader_node.map(|node| node.addr) })
+        }
+        Err(error) => Err(ProposeError::Stopped(error.to_string())),
+    }
+}
+
+/// A transaction that raft has been given.
+struct Proposal {
+    term: u64,
+    transaction: StoreTransaction,
+    begun: Instant,
+    written: BoxFuture<'static, Result<u64, ProposeError>>,
 }
 
 /// A transaction that is on its way to the log.

@@ -267,6 +267,24 @@ async fn a_learner_that_asks_again_is_not_added_again() {
     second.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_late_and_submitted_again_is_sent_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let [first, second, third] = three(&directory).await;
+    third.stop().await;
+    second.takes_nothing.store(true, Ordering::Relaxed);
+    let actions = vec![create(Task { id: "t".into(), ..Task::default() })];
+    let transaction = StoreTransaction { actions, request_id: "r".into(), ..StoreTransaction::default() };
+    assert!(matches!(first.node.submit(transaction.clone()).await, Err(ProposeError::NoQuorum)));
+    let last = first.node.log.last_log_id();
+    second.takes_nothing.store(false, Ordering::Relaxed);
+    first.has_tasks(1).await;
+    first.node.submit(transaction).await.unwrap();
+    assert_eq!(first.node.log.last_log_id(), last);
+    first.stop().await;
+    second.stop().await;
+}
+
 async fn three(directory: &TempDir) -> [TestMember; 3] {
     three_of(directory, &new_root(SystemTime::now()).unwrap()).await
 }
