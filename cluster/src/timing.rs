@@ -108,6 +108,11 @@ impl Timing {
         self.scale(10_000)
     }
 
+    /// The same for one of so many bytes, on a link that leaves it 200 kbit/s.
+    pub(crate) fn transfer(self, bytes: usize) -> Duration {
+        self.request() + self.scale(bytes as u64 / 25)
+    }
+
     /// How long a connection without a certificate may last: enough to get one, a leader being elected meanwhile.
     pub(crate) fn anonymous(self) -> Duration {
         self.scale(60_000)

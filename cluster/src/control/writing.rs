@@ -313,7 +313,7 @@ impl ControlService {
                 *unsettled = None;
             }
             Err(ProposeError::NoQuorum) => {}
-            // This time nothing was written, which says nothing of the time before.
+            // This time nothing is left to this leader, which says nothing of the time before.
             Err(ProposeError::Full(_) | ProposeError::NotLeader { .. } | ProposeError::Stopped(_)) => {
                 *unsettled = before
             }

@@ -32,8 +32,8 @@ use crate::surroundings::done;
 
 /// Entries of so many bytes, before they are encoded, are one record when the log is rewritten.
 const REWRITE_BYTES_MAX: usize = 16 << 20;
-/// What one replication request carries at most, before it is encoded.
-const READ_BYTES_MAX: usize = 2 << 20;
+/// What one replication request carries at most, before it is encoded, unless that is a single entry.
+const READ_BYTES_MAX: usize = 256 << 10;
 
 type Failure = StorageError<RaftId>;
 type Attempt = oneshot::Receiver<Result<(), std::io::Error>>;

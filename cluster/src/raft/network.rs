@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use openraft::LogId;
-use openraft::error::{
-    InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable,
-};
+use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
@@ -175,7 +173,6 @@ type Appended = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, Raf
 struct Delivery {
     after: Option<LogId<RaftId>>,
     last: LogId<RaftId>,
-    entries: usize,
     answer: Shared<BoxFuture<'static, Result<Vec<u8>, Status>>>,
 }
 
@@ -242,6 +239,13 @@ impl Line {
         self.read(self.exchange(method, self.write(rpc)?, limit).await)
     }
 
+    /// A heartbeat, after a while: openraft sends none as long as entries are on their way.
+    async fn beat_beside(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> Appended {
+        self.heard.clock.sleep(self.heard.timing.heartbeat() / 2).await;
+        let empty = AppendEntriesRequest::<TypeConfig> { entries: Vec::new(), ..*rpc };
+        self.call(Method::Append, &empty, self.heard.timing.follower()).await
+    }
+
     fn write(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
         Form::of_level(self.heard.level(self.target)).write(rpc).map_err(|error| NetworkError::new(&error))
     }
@@ -272,21 +276,28 @@ impl Connection {
             Some(begun) if begun.after == rpc.prev_log_id && begun.last <= last => begun,
             _ => {
                 let (line, payload) = (self.line.clone(), self.line.write(rpc)?);
-                let answer = async move { line.exchange(Method::Append, payload, line.heard.timing.request()).await };
-                Delivery { after: rpc.prev_log_id, last, entries: rpc.entries.len(), answer: answer.boxed().shared() }
+                let limit = line.heard.timing.transfer(payload.len());
+                let answer = async move { line.exchange(Method::Append, payload, limit).await };
+                Delivery { after: rpc.prev_log_id, last, answer: answer.boxed().shared() }
             }
         };
         self.delivery = Some(delivery.clone());
-        let answer = delivery.answer.await;
-        self.delivery = None;
-        if let Some(fewer) = answer.as_ref().err().and_then(|status| fewer(delivery.entries, status)) {
-            return Err(fewer.into());
-        }
-        Ok(match self.line.read(answer)? {
-            AppendEntriesResponse::Success if delivery.last < last => {
-                AppendEntriesResponse::PartialSuccess(Some(delivery.last))
+        // Cancel safe: the entries stay on their way, and a heartbeat may be lost.
+        let (answer, reached) = tokio::select! {
+            biased;
+            answer = delivery.answer => {
+                self.delivery = None;
+                (self.line.read(answer)?, Some(delivery.last))
             }
-            answer => answer,
+            // openraft takes no news of a member that has nothing.
+            answer = self.line.beat_beside(rpc), if rpc.prev_log_id.is_some() => (answer?, rpc.prev_log_id),
+        };
+        Ok(match answer {
+            AppendEntriesResponse::Success if reached < Some(last) => AppendEntriesResponse::PartialSuccess(reached),
+            answer => {
+                self.delivery = None;
+                answer
+            }
         })
     }
 
@@ -320,12 +331,6 @@ fn failure<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node, E> {
         // Also who takes a connection and ends it.
         _ => Unreachable::new(status).into(),
     }
-}
-
-/// How many entries are sent the next time, where so many did not get through in time: a slow link would never take them.
-fn fewer(sent: usize, status: &Status) -> Option<PayloadTooLarge> {
-    let half = sent as u64 / 2;
-    (status.code() == Code::DeadlineExceeded && half > 0).then(|| PayloadTooLarge::new_entries_hint(half))
 }
 
 impl RaftNetwork<TypeConfig> for Connection {
@@ -390,14 +395,6 @@ mod tests {
         let told = [0, 100, 400, 400, 100, 400].map(|percent| heard.is_out_of_step(1, percent));
         assert_eq!(told, [false, false, true, false, false, true]);
         assert!(heard.is_out_of_step(2, Timing::scaled(4.0).percent()));
-    }
-
-    #[test]
-    fn what_does_not_get_through_in_time_is_sent_in_smaller_parts() {
-        let late = Status::deadline_exceeded("late");
-        let hint = |sent| fewer(sent, &late).map(|fewer| fewer.entries_hint());
-        assert_eq!([0, 1, 2, 300].map(hint), [None, None, Some(1), Some(150)]);
-        assert!(fewer(300, &Status::unavailable("gone")).is_none());
     }
 
     #[test]

@@ -36,7 +36,7 @@ struct TestMember {
     takes_nothing: Arc<AtomicBool>,
     /// While it is set, this member hears of no leader and of no candidate.
     is_cut_off: Arc<AtomicBool>,
-    /// While it is set, entries take longer to this member than a heartbeat may.
+    /// While it is set, entries take longer to this member than a leader may go without an answer.
     is_far: Arc<AtomicBool>,
 }
 
@@ -63,7 +63,7 @@ impl Rpc for Choosy {
             return Err(Status::unavailable("not now"));
         }
         if self.is_far.load(Ordering::Relaxed) && !message.entries.is_empty() {
-            tokio::time::sleep(Timing::default().follower() * 3 / 2).await;
+            tokio::time::sleep(Timing::default().quorum_lost() + Timing::default().follower()).await;
         }
         self.inner.append_entries(request).await
     }
@@ -303,12 +303,19 @@ async fn three_of(directory: &TempDir, root: &RootKey) -> [TestMember; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_behind_a_slow_link_gets_its_entries() {
+async fn members_behind_slow_links_get_their_entries_and_keep_their_leader() {
     let directory = tempfile::tempdir().unwrap();
     let members = three(&directory).await;
-    members[2].is_far.store(true, Ordering::Relaxed);
-    members[0].write(0..3).await;
-    members[2].has_tasks(3).await;
+    members[0].write(0..1).await;
+    for member in &members {
+        member.has_tasks(1).await;
+        member.is_far.store(true, Ordering::Relaxed);
+    }
+    let mut leadership = members[0].node.leadership();
+    leadership.mark_unchanged();
+    members[0].node.propose(vec![create(Task { id: "far".into(), ..Task::default() })]).await.unwrap_err();
+    members[2].has_tasks(2).await;
+    assert!(!leadership.has_changed().unwrap());
     for member in members {
         member.stop().await;
     }
