@@ -9,6 +9,7 @@ mod resolver;
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
+use std::path::Path;
 
 use common::{
     Machine, Outside, Server, ask, ask_in, ask_patiently, connect_web, container, id, inside, on_a_host, published,
@@ -99,10 +100,11 @@ fn reached_over_ipv6(filters_bridged: &'static str) {
         assert!(ask_in(&other.namespace, here, 8080).unwrap().starts_with("web "));
         assert!(ask_in(&web.namespace, here, 8080).unwrap().starts_with("web "));
         // Where bridged frames are translated, it is refused, and a client goes on to 127.0.0.1.
+        let is_translated = filters_bridged == "1" && Path::new("/proc/sys/net/bridge").exists();
         match ask(Ipv6Addr::LOCALHOST, 8080) {
-            Ok(answer) => assert!(filters_bridged == "0" && answer.starts_with("web "), "{answer}"),
+            Ok(answer) => assert!(!is_translated && answer.starts_with("web "), "{answer}"),
             Err(failure) => {
-                assert_eq!((failure.kind(), filters_bridged), (std::io::ErrorKind::ConnectionRefused, "1"));
+                assert_eq!((failure.kind(), is_translated), (std::io::ErrorKind::ConnectionRefused, true));
             }
         }
         assert!(ask(Ipv4Addr::LOCALHOST, 8080).unwrap().starts_with("web "));
