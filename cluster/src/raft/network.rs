@@ -269,7 +269,8 @@ impl Line {
 impl Connection {
     /// Sends the entries up to `last`, or goes on waiting for the first of them.
     async fn deliver(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> Appended {
-        if std::mem::take(&mut self.is_spare) {
+        // Who has more to get than this would fall ever further behind.
+        if std::mem::take(&mut self.is_spare) && Some(last) >= self.tip.borrow().appended {
             self.line.heard.clock.sleep(SPARE_PAUSE).await;
         }
         let delivery = match self.delivery.take() {
@@ -433,6 +434,15 @@ mod tests {
         assert!(telling.as_mut().now_or_never().is_none());
         tip.send_modify(|tip| tip.unsynced = None);
         assert!(telling.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn a_spare_member_waits_for_more_entries_unless_there_are_some() {
+        let ((mut connection, ..), rpc) = (to_nobody().await, news(3));
+        for (is_spare, last, waits) in [(true, 5, true), (true, 4, false), (false, 5, false)] {
+            connection.is_spare = is_spare;
+            assert_eq!(connection.deliver(&rpc, id(last)).now_or_never().is_none(), waits);
+        }
     }
 
     #[tokio::test]
