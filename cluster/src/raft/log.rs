@@ -181,14 +181,18 @@ impl Log {
         Ok(())
     }
 
-    /// Returns when the disk has all that readers see.
+    /// Returns when the disk has all that readers see. After a failure it never will.
     async fn catch_up(&self) -> Result<(), std::io::Error> {
         let ahead = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(Ahead { record, written }) = ahead {
             self.finish(&record, written).await?;
             self.tip.send_modify(|tip| tip.unsynced = None);
         }
-        Ok(())
+        let unsynced = self.tip.borrow().unsynced;
+        match unsynced {
+            Some(index) => Err(std::io::Error::other(format!("entry {index} of the raft log was not written"))),
+            None => Ok(()),
+        }
     }
 
     /// Whether these are transactions of its own member's, as the leader. Who the members are is always known from the disk.

@@ -343,3 +343,17 @@ async fn only_a_leader_goes_ahead_of_its_disk_and_commits_nothing_meanwhile() {
         }
     }
 }
+
+#[tokio::test]
+async fn what_the_leaders_disk_has_refused_is_never_committed_nor_followed() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = open(&directory.path().join("log")).unwrap().of(7);
+    log.save_vote(&Vote::new_committed(1, 7)).await.unwrap();
+    log.close();
+    log.blocking_append([entry(0)]).await.unwrap();
+    for _ in 0..2 {
+        log.save_committed(Some(entry(0).log_id)).await.unwrap_err();
+    }
+    log.blocking_append([entry(1)]).await.unwrap_err();
+    assert!(!log.tip.borrow().has_synced(Some(entry(0).log_id)));
+}
