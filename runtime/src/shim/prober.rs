@@ -29,6 +29,8 @@ pub(super) struct Prober {
     /// When the next probe begins.
     pub(super) next: Instant,
     running: Option<Running>,
+    /// Since when the container stands still.
+    paused: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -44,7 +46,7 @@ struct Running {
 
 impl Prober {
     pub(super) fn new(check: HealthCheck, first: Duration) -> Self {
-        Self { check, next: Instant::now() + first, running: None }
+        Self { check, next: Instant::now() + first, running: None, paused: None }
     }
 
     /// When [`Prober::begin`] has something to do.
@@ -65,10 +67,15 @@ impl Prober {
         self.running.is_none() && now >= self.next
     }
 
-    /// Gives a probe its time anew that has stood still with the container.
+    /// A probe stands still with the container.
+    pub(super) fn pause(&mut self, now: Instant) {
+        self.paused.get_or_insert(now);
+    }
+
+    /// Gives a probe the time back that it has stood still, and no more: one that hangs has to end between pauses, too.
     pub(super) fn resume(&mut self, now: Instant) {
-        if let Some(running) = &mut self.running {
-            running.deadline = now + health::timeout(&self.check);
+        if let (Some(since), Some(running)) = (self.paused.take(), &mut self.running) {
+            running.deadline += now.saturating_duration_since(since);
         }
     }
 
@@ -185,17 +192,19 @@ mod tests {
             retries: 1,
         };
         let (mut prober, now) = (Prober::new(check, Duration::ZERO), Instant::now());
+        let (left, later) = (Duration::from_millis(300), now + Duration::from_secs(5));
         prober.running = Some(Running {
             process: Underway { pid: i32::MAX, channel: status::pair().unwrap().0, report: status::Report::default() },
             output: None,
             text: Vec::new(),
             start: Timestamp::UNIX_EPOCH,
-            deadline: now,
+            deadline: now + left,
             timed_out: false,
         });
-        prober.resume(now);
-        prober.expire(now);
-        assert_eq!(prober.deadline(), Some(now + Duration::from_secs(1)));
+        prober.pause(now);
+        prober.resume(later);
+        prober.expire(later);
+        assert_eq!(prober.deadline(), Some(later + left));
     }
 
     #[test]

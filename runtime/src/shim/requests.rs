@@ -219,15 +219,18 @@ impl Shim {
 
     fn freeze(&mut self, frozen: bool) -> Result<()> {
         let cgroup = Cgroup::find(&self.rules.cgroup)?;
+        let asked = Instant::now();
         if frozen {
             cgroup.freeze()?;
             self.state.status = Status::Paused;
         } else {
             cgroup.thaw()?;
             self.state.status = Status::Running;
-            if let Some(prober) = self.phase.life_mut().and_then(|life| life.prober.as_mut()) {
-                prober.resume(Instant::now());
-            }
+        }
+        match self.phase.life_mut().and_then(|life| life.prober.as_mut()) {
+            Some(prober) if frozen => prober.pause(asked),
+            Some(prober) => prober.resume(Instant::now()),
+            None => {}
         }
         // Whoever held it until now has nothing to let go any more.
         for index in self.clients.indices() {
