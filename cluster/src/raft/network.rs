@@ -27,7 +27,7 @@ use crate::api::RaftMessage;
 use crate::api::raft_client::RaftClient;
 use crate::surroundings::Clock;
 use crate::timing::Timing;
-use crate::wire::Peers;
+use crate::wire::{Lane, Peers};
 
 /// Largest raft message: a snapshot's part or a batch of entries, encoded.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -37,6 +37,8 @@ const LINGER: Duration = Duration::from_millis(2);
 /// While entries follow each other without a break, a member whom the majority does without gets them no more often than this: many in
 /// one message, and for one sync. Twice that is what a write loses when it is needed after all.
 const SPARE_PAUSE: Duration = Duration::from_millis(5);
+/// On a narrow link a heartbeat would be late behind entries of more bytes.
+const LARGE_BYTES: usize = 16 << 10;
 
 /// When each member was last heard of, and who does not answer.
 #[derive(Debug, Clone)]
@@ -173,6 +175,8 @@ type Appended = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, Raf
 struct Delivery {
     after: Option<LogId<RaftId>>,
     last: LogId<RaftId>,
+    /// For heartbeats meanwhile.
+    beside: Lane,
     answer: Shared<BoxFuture<'static, Result<Vec<u8>, Status>>>,
 }
 
@@ -181,7 +185,7 @@ struct Delivery {
 struct Overtaken;
 
 enum Method {
-    Append,
+    Append(Lane),
     Vote,
     PreVote,
     Snapshot,
@@ -203,8 +207,8 @@ pub(super) enum Answer {
 }
 
 impl Line {
-    fn client(&self) -> Result<RaftClient<Channel>, Status> {
-        let channel = self.peers.channel(&self.addr).map_err(|error| Status::unavailable(error.to_string()))?;
+    fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, Status> {
+        let channel = self.peers.lane(&self.addr, lane).map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
@@ -212,10 +216,10 @@ impl Line {
 
     async fn exchange(&self, method: Method, payload: Vec<u8>, limit: Duration) -> Result<Vec<u8>, Status> {
         let request = RaftMessage { payload, to: self.target, ..RaftMessage::default() };
-        let mut client = self.client()?;
+        let mut client = self.client(if let Method::Append(lane) = method { lane } else { Lane::Calls })?;
         let call = async {
             match method {
-                Method::Append => client.append_entries(request).await,
+                Method::Append(_) => client.append_entries(request).await,
                 Method::Vote => client.vote(request).await,
                 Method::PreVote => client.pre_vote(request).await,
                 Method::Snapshot => client.install_snapshot(request).await,
@@ -239,11 +243,16 @@ impl Line {
         self.read(self.exchange(method, self.write(rpc)?, limit).await)
     }
 
-    /// A heartbeat, after a while: openraft sends none as long as entries are on their way.
-    async fn beat_beside(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> Appended {
-        self.heard.clock.sleep(self.heard.timing.heartbeat() / 2).await;
+    /// The same message without its entries.
+    async fn beat(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: Lane) -> Appended {
         let empty = AppendEntriesRequest::<TypeConfig> { entries: Vec::new(), ..*rpc };
-        self.call(Method::Append, &empty, self.heard.timing.follower()).await
+        self.call(Method::Append(lane), &empty, self.heard.timing.follower()).await
+    }
+
+    /// A heartbeat, after a while: openraft sends none as long as entries are on their way.
+    async fn beat_beside(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: Lane) -> Appended {
+        self.heard.clock.sleep(self.heard.timing.heartbeat() / 2).await;
+        self.beat(rpc, lane).await
     }
 
     fn write(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
@@ -278,8 +287,9 @@ impl Connection {
             _ => {
                 let (line, payload) = (self.line.clone(), self.line.write(rpc)?);
                 let limit = line.heard.timing.transfer(payload.len());
-                let answer = async move { line.exchange(Method::Append, payload, limit).await };
-                Delivery { after: rpc.prev_log_id, last, answer: answer.boxed().shared() }
+                let beside = if payload.len() > LARGE_BYTES { Lane::Heartbeats } else { Lane::Calls };
+                let answer = async move { line.exchange(Method::Append(Lane::Calls), payload, limit).await };
+                Delivery { after: rpc.prev_log_id, last, beside, answer: answer.boxed().shared() }
             }
         };
         self.delivery = Some(delivery.clone());
@@ -291,7 +301,7 @@ impl Connection {
                 (self.line.read(answer)?, Some(delivery.last))
             }
             // openraft takes no news of a member that has nothing.
-            answer = self.line.beat_beside(rpc), if rpc.prev_log_id.is_some() => (answer?, rpc.prev_log_id),
+            answer = self.line.beat_beside(rpc, delivery.beside), if rpc.prev_log_id.is_some() => (answer?, rpc.prev_log_id),
         };
         Ok(match answer {
             AppendEntriesResponse::Success if reached < Some(last) => AppendEntriesResponse::PartialSuccess(reached),
@@ -345,7 +355,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         let last = rpc.entries.last().map(|entry| entry.log_id);
         let answer = match last {
             Some(last) => self.deliver(&rpc, last).await,
-            None => self.line.call(Method::Append, &rpc, option.hard_ttl()).await,
+            None => self.line.call(Method::Append(Lane::Calls), &rpc, option.hard_ttl()).await,
         };
         self.has_delivered = last.is_some() && matches!(answer, Ok(AppendEntriesResponse::Success));
         self.is_spare = self.has_delivered && last <= self.tip.borrow().accepted;

@@ -24,7 +24,7 @@ use crate::raft::{MembershipService, SystemFiles, form};
 use crate::sim::managers::Disk;
 use crate::store::{LEVEL, create};
 use crate::surroundings::{Seeded, Surroundings};
-use crate::wire::{Caller, Credentials, Tls};
+use crate::wire::{Caller, Credentials, Peer, Tls};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -46,6 +46,8 @@ struct Choosy {
     takes_nothing: Arc<AtomicBool>,
     is_cut_off: Arc<AtomicBool>,
     is_far: Arc<AtomicBool>,
+    /// Where the connection comes from that slow entries fill: nothing overtakes them there.
+    filled: watch::Sender<Option<std::net::SocketAddr>>,
 }
 
 impl Choosy {
@@ -62,8 +64,12 @@ impl Rpc for Choosy {
         if self.takes_nothing.load(Ordering::Relaxed) && !message.entries.is_empty() {
             return Err(Status::unavailable("not now"));
         }
+        let from = request.extensions().get::<Peer>().unwrap().addr;
+        drop(self.filled.subscribe().wait_for(|filled| *filled != from).await);
         if self.is_far.load(Ordering::Relaxed) && !message.entries.is_empty() {
+            self.filled.send_replace(from);
             tokio::time::sleep(Timing::default().quorum_lost() + Timing::default().follower()).await;
+            self.filled.send_replace(None);
         }
         self.inner.append_entries(request).await
     }
@@ -113,6 +119,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         takes_nothing: takes_nothing.clone(),
         is_cut_off: is_cut_off.clone(),
         is_far: is_far.clone(),
+        filled: watch::Sender::default(),
     };
     let routes = Routes::new(RaftServer::new(service))
         .add_service(CaServer::new(CaService::new(node.clone(), Surroundings::system(), root_pem.to_vec())))
@@ -313,7 +320,8 @@ async fn members_behind_slow_links_get_their_entries_and_keep_their_leader() {
     }
     let mut leadership = members[0].node.leadership();
     leadership.mark_unchanged();
-    members[0].node.propose(vec![create(Task { id: "far".into(), ..Task::default() })]).await.unwrap_err();
+    let large = Task { id: "far".repeat(10_000).into(), ..Task::default() };
+    members[0].node.propose(vec![create(large)]).await.unwrap_err();
     members[2].has_tasks(2).await;
     assert!(!leadership.has_changed().unwrap());
     for member in members {

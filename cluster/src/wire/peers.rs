@@ -36,6 +36,8 @@ pub(crate) enum Lane {
     Calls,
     /// What is read as slowly as its reader likes. It fills the connection's window, and would hold up heartbeats.
     Output,
+    /// Raft's heartbeats, while a large entry fills the connection for calls.
+    Heartbeats,
     /// Somebody sits in front of it: it has a connection to itself, which nobody else fills.
     Alone,
 }
