@@ -282,9 +282,11 @@ impl Connection {
         if std::mem::take(&mut self.is_spare) && Some(last) >= self.tip.borrow().appended {
             self.line.heard.clock.sleep(SPARE_PAUSE).await;
         }
-        let delivery = match self.delivery.take() {
-            Some(begun) if begun.after == rpc.prev_log_id && begun.last <= last => begun,
-            _ => {
+        let begun = self.delivery.take().filter(|begun| begun.after == rpc.prev_log_id && begun.last <= last);
+        let is_resumed = begun.is_some();
+        let delivery = match begun {
+            Some(begun) => begun,
+            None => {
                 let (line, payload) = (self.line.clone(), self.line.write(rpc)?);
                 let limit = line.heard.timing.transfer(payload.len());
                 let beside = if payload.len() > LARGE_BYTES { Lane::Heartbeats } else { Lane::Calls };
@@ -297,8 +299,13 @@ impl Connection {
         let (answer, reached) = tokio::select! {
             biased;
             answer = delivery.answer => {
+                let answer = match self.line.read(answer).inspect_err(|_| self.delivery = None)? {
+                    // openraft would take it that the member follows now, however long ago it has said so.
+                    AppendEntriesResponse::Success if is_resumed => self.line.beat(rpc, Lane::Calls).await?,
+                    answer => answer,
+                };
                 self.delivery = None;
-                (self.line.read(answer)?, Some(delivery.last))
+                (answer, Some(delivery.last))
             }
             // openraft takes no news of a member that has nothing.
             answer = self.line.beat_beside(rpc, delivery.beside), if rpc.prev_log_id.is_some() => (answer?, rpc.prev_log_id),
@@ -444,6 +451,16 @@ mod tests {
         assert!(telling.as_mut().now_or_never().is_none());
         tip.send_modify(|tip| tip.unsynced = None);
         assert!(telling.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn an_answer_of_long_ago_does_not_show_that_a_member_follows() {
+        let (mut connection, ..) = to_nobody().await;
+        let taken = Ok::<_, RaftError<RaftId>>(AppendEntriesResponse::<RaftId>::Success);
+        let answer = std::future::ready(Ok(serde_json::to_vec(&taken).unwrap())).boxed().shared();
+        connection.delivery = Some(Delivery { after: Some(id(3)), last: id(5), beside: Lane::Calls, answer });
+        connection.deliver(&news(3), id(5)).await.unwrap_err();
+        assert!(connection.delivery.is_some(), "the entries would be sent again");
     }
 
     #[tokio::test]
