@@ -41,7 +41,6 @@ use crate::error::Error;
 use crate::model::TunnelEnd;
 use crate::parts::{self, Parted};
 use crate::tunnel::{self, OpenError, Tunnel};
-use crate::wire::Corked;
 
 /// Only tasks come in parts: any other list is one answer, with up to two specifications for each service.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
@@ -114,8 +113,8 @@ impl Client {
             let (first, path) = (first.take(), path.clone());
             async move {
                 match first {
-                    Some(stream) => Ok(TokioIo::new(Corked::new(stream))),
-                    None => UnixStream::connect(path).await.map(Corked::new).map(TokioIo::new),
+                    Some(stream) => Ok(TokioIo::new(stream)),
+                    None => UnixStream::connect(path).await.map(TokioIo::new),
                 }
             }
         });

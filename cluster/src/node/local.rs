@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::TryStreamExt;
 use skep_common::ErrorKind;
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -37,7 +36,7 @@ use crate::error::{Error, kind_of};
 use crate::model::NodeRole;
 use crate::surroundings::Clock;
 use crate::wire::access::has_stand_in;
-use crate::wire::{Caller, Corked, Lane, Peer};
+use crate::wire::{Caller, Lane, Peer};
 
 const NO_SWARM: &str = "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to connect this \
                         node to swarm and try again.";
@@ -260,7 +259,7 @@ pub(super) fn serve(
     Ok(async move {
         let serving = Server::builder().serve_with_incoming_shutdown(
             entrance,
-            UnixListenerStream::new(listener).map_ok(Corked::new),
+            UnixListenerStream::new(listener),
             stop.clone().cancelled_owned(),
         );
         let ended = async {

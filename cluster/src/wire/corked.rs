@@ -1,14 +1,13 @@
 //! What is ready together is sent together.
 //!
-//! HTTP/2 flushes whenever it has nothing else at hand: a call would leave as its head, its message and its end, and the answers to a
-//! round of writers one by one, each with a turn through the kernel at both ends.
+//! HTTP/2 flushes whenever it has nothing else at hand: a call would leave as its head, its message and its end, each with a turn
+//! through TLS and the kernel at both ends.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
-use tonic::transport::server::Connected;
 
 /// What is larger is worth a write of its own, and is not copied.
 const BUFFER_BYTES: usize = 4 << 10;
@@ -17,7 +16,7 @@ const TURNS_MAX: u8 = 2;
 
 /// A stream whose flush gives the tasks that can run their turn first. It waits for no time, and for nobody else.
 #[derive(Debug)]
-pub(crate) struct Corked<S> {
+pub(super) struct Corked<S> {
     stream: BufWriter<S>,
     /// Bytes in the buffer before the last turn.
     seen: usize,
@@ -25,16 +24,8 @@ pub(crate) struct Corked<S> {
 }
 
 impl<S: AsyncWrite> Corked<S> {
-    pub(crate) fn new(stream: S) -> Self {
+    pub(super) fn new(stream: S) -> Self {
         Self { stream: BufWriter::with_capacity(BUFFER_BYTES, stream), seen: 0, turns: 0 }
-    }
-}
-
-impl<S: AsyncWrite + Connected> Connected for Corked<S> {
-    type ConnectInfo = S::ConnectInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.stream.get_ref().connect_info()
     }
 }
 

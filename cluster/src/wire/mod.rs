@@ -18,7 +18,6 @@ mod tls;
 pub use address::address_towards;
 pub(crate) use address::{join_host_port, parse as parse_address};
 pub(crate) use complaints::Complaints;
-pub(crate) use corked::Corked;
 pub use identity::Caller;
 pub(crate) use identity::{IdentityError, identity_of, unit_of};
 pub(crate) use managers::Managers;

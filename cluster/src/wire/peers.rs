@@ -15,8 +15,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
+use super::corked::Corked;
 use super::tls::MANAGER_NAME;
-use super::{CALL_WINDOW, CONNECTION_WINDOW, Corked, Tls, WireError};
+use super::{CALL_WINDOW, CONNECTION_WINDOW, Tls, WireError};
 use crate::api::GetRootCaRequest;
 use crate::api::ca_client::CaClient;
 use crate::model::NodeId;
