@@ -32,6 +32,8 @@ pub(super) struct Machine {
     file: Arc<SnapshotFile>,
     room: Room,
     agreed: Agreed,
+    /// Whose it is.
+    member: Option<RaftId>,
 }
 
 impl Machine {
@@ -48,11 +50,17 @@ impl Machine {
             file: file.clone(),
             room,
             agreed,
+            member: None,
         };
         if let Some(stored) = file.current() {
             machine.restore(&stored.meta, view_of(&stored, path)?);
         }
         Ok(machine)
+    }
+
+    /// The same, which knows what its member has written as the leader.
+    pub(super) fn of(self, member: RaftId) -> Self {
+        Self { member: Some(member), ..self }
     }
 
     /// Signals every new view.
@@ -177,6 +185,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
             if !outcomes.is_empty() {
                 // Whoever catches up has thousands, and shares this thread with what answers heartbeats.
                 tokio::task::coop::consume_budget().await;
+            } else if self.member != Some(entry.log_id.leader_id.node_id) {
+                // A follower has heard of this commit with the next entry, for whose answer the leader waits.
+                tokio::task::yield_now().await;
             }
             let applied = transaction_of(&entry).and_then(|read| self.carry_out(entry.log_id.index, read.as_ref()));
             outcomes.push(applied.map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?);

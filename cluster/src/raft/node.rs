@@ -144,7 +144,7 @@ impl RaftNode {
         let path = dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
         let log = log.behind(&snapshot).of(id);
-        let mut machine = Machine::new(snapshot, &path, room.clone(), agreed)?;
+        let mut machine = Machine::new(snapshot, &path, room.clone(), agreed)?.of(id);
         resign(id, log.clone(), &mut machine).await?;
         let (views, kept) = (machine.watch(), machine.snapshots());
         let heard = Heard::new(clock.clone(), settings.timing);
