@@ -51,7 +51,7 @@ impl ControlService {
             version: 1,
             ..Blob::default()
         };
-        let made = self.write(|view| match refs::blob_called(view, kind, blob.name()) {
+        let made = self.write_blob_called(blob.name(), |view| match refs::blob_called(view, kind, blob.name()) {
             Some(_) => Err(Error::conflict(format!("{kind} {} already exists", blob.name()))),
             None => Ok((vec![create(blob.clone())], id.clone())),
         });

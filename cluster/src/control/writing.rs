@@ -12,7 +12,8 @@ use skep_common::ErrorKind;
 use tokio::sync::{MutexGuard, Notify, OwnedMutexGuard};
 
 use super::{ControlService, refusal, request};
-use crate::api::{RequestDone, StoreAction, StoreTransaction};
+use crate::api::store_action::Action;
+use crate::api::{Object, RequestDone, StoreAction, StoreTransaction, object};
 use crate::error::Error;
 use crate::store::{ObjectId, ProposeError, View, check_level};
 
@@ -86,6 +87,29 @@ struct Members {
     turn: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
+/// What a call needs for its decision.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need<'a> {
+    /// The secrets and configs of this name.
+    BlobsCalled(&'a str),
+    /// Anything of the state.
+    State,
+    /// That, and the allocator's turn.
+    Turn,
+}
+
+impl Need<'_> {
+    /// Whether the decision is the same before and after `action`.
+    fn ignores(self, action: &StoreAction) -> bool {
+        match (self, &action.action) {
+            (Self::BlobsCalled(name), Some(Action::Create(Object { object: Some(object::Object::Blob(blob)) }))) => {
+                blob.annotations.as_ref().is_some_and(|annotations| annotations.name != name)
+            }
+            _ => false,
+        }
+    }
+}
+
 /// What a call comes to on one state.
 enum Decision<T> {
     Answer(Result<T, Error>),
@@ -98,7 +122,16 @@ impl ControlService {
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.change(false, decide).await
+        self.change(Need::State, decide).await
+    }
+
+    /// The same for who looks at nothing but the secrets and configs of one name.
+    pub(super) async fn write_blob_called<T: Serialize + DeserializeOwned + Send>(
+        &self,
+        name: &str,
+        decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
+    ) -> Result<T, Error> {
+        self.change(Need::BlobsCalled(name), decide).await
     }
 
     /// The same for who gives out addresses or ports: the allocator gives none meanwhile.
@@ -106,14 +139,15 @@ impl ControlService {
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.change(true, decide).await
+        self.change(Need::Turn, decide).await
     }
 
     async fn change<T: Serialize + DeserializeOwned + Send>(
         &self,
-        gives: bool,
+        need: Need<'_>,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
+        let gives = need == Need::Turn;
         let (request_id, _writer) = (request::next_change(), self.company.enter());
         let mut decide = |view: &View| {
             if let Some(answer) = view.answer(&request_id).and_then(request::read) {
@@ -134,11 +168,11 @@ impl ControlService {
                 return Err(refusal.clone());
             }
             let (mut round, mut members) = self.round(&mut writing, gives, turn).await?;
-            let mut decision = decide(round.view(self.surroundings.clock.now_ns()));
+            let mut decision = decide(round.view(need, self.surroundings.clock.now_ns()));
             if !round.takes(&decision) {
                 let turn = self.commit(&mut writing).await.filter(|_| gives);
                 (round, members) = self.round(&mut writing, gives, turn).await?;
-                decision = decide(round.view(self.surroundings.clock.now_ns()));
+                decision = decide(round.view(need, self.surroundings.clock.now_ns()));
             }
             let result = match decision {
                 Decision::Answer(_) => {
@@ -341,12 +375,14 @@ impl Round {
         }
     }
 
-    /// On which the next one decides.
-    fn view(&mut self, now_ns: i64) -> &View {
-        let actions = &self.transaction.actions;
+    /// On which the next one decides. Each change of it copies a part of the stored one, so it gets none before somebody needs it.
+    fn view(&mut self, need: Need<'_>, now_ns: i64) -> &View {
+        let unseen = self.transaction.actions.get(self.foreseen..).unwrap_or_default();
         let view = self.view.get_or_insert_default();
-        view.foresee(actions.get(self.foreseen..).unwrap_or_default(), now_ns);
-        self.foreseen = actions.len();
+        if !unseen.iter().all(|action| need.ignores(action)) {
+            view.foresee(unseen, now_ns);
+            self.foreseen += unseen.len();
+        }
         view
     }
 
