@@ -40,7 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Each has kilobytes, which every other kind in their places would take, too: each of a network's endpoints, for one.
     let large = ["Assignment.item.task", "Object.object.service", "Object.object.task"];
     let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
-    builder.compile_fds(descriptors)?;
+    builder.codec_path("crate::wire::Protobuf").compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod access;
 mod address;
+mod codec;
 mod complaints;
 mod corked;
 pub(crate) mod https;
@@ -17,6 +18,7 @@ mod tls;
 
 pub use address::address_towards;
 pub(crate) use address::{join_host_port, parse as parse_address};
+pub(crate) use codec::Protobuf;
 pub(crate) use complaints::Complaints;
 pub use identity::Caller;
 pub(crate) use identity::{IdentityError, identity_of, unit_of};
