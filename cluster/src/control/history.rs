@@ -16,8 +16,8 @@ use tonic::Request;
 
 use super::*;
 use crate::api::{
-    Annotations, ContainerSpec, GetServiceRequest, ReplicatedService, ServiceSpec, StoreAction, StoreTransaction,
-    TaskSpec, service_spec,
+    Annotations, BlobKind, ContainerSpec, GetServiceRequest, ReplicatedService, ServiceSpec, StoreAction,
+    StoreTransaction, TaskSpec, service_spec,
 };
 use crate::store::MemoryStore;
 use crate::surroundings::{Chance, Seeded};
@@ -212,6 +212,19 @@ async fn who_writes_at_the_same_time_is_committed_together() {
     assert!(futures::future::join_all(made).await.iter().all(Result::is_ok));
     assert_eq!(store.view().services().len(), 100);
     assert!(store.view().version() <= 10, "{} transactions", store.view().version());
+}
+
+#[tokio::test]
+async fn of_those_who_want_a_name_in_one_round_one_gets_it() {
+    let (clients, store) = clients(1, 60);
+    let made = clients.iter().enumerate().map(|(number, client)| {
+        let annotations = Some(Annotations { name: format!("c{}", number % 20), ..Annotations::default() });
+        let (kind, data) = (BlobKind::Config.into(), "x".into());
+        let create = CreateBlobRequest { kind, annotations, data, ..CreateBlobRequest::default() };
+        client.send(create, async |request| client.control.create_blob(request).await)
+    });
+    let made = futures::future::join_all(made).await.into_iter().flatten().count();
+    assert_eq!((made, store.view().blobs().len()), (20, 20));
 }
 
 #[tokio::test]
