@@ -72,13 +72,16 @@ fn print_parts(node: &Node) -> Result<()> {
     // As the log has them: its room is there before.
     file.write_all_at(&RECORD.repeat(SYNCS as usize), 0)?;
     file.sync_all()?;
-    let begun = Instant::now();
+    let call = Duration::from_secs(1) / u32::try_from(calls)?.max(1);
+    let mut sync = Duration::ZERO;
     for number in 0..u64::from(SYNCS) {
+        // A disk that has waited for the call is slower than one that is kept busy.
+        thread::sleep(call);
+        let begun = Instant::now();
         file.write_all_at(&RECORD, number * RECORD.len() as u64)?;
         file.sync_data()?;
+        sync += begun.elapsed() / SYNCS;
     }
-    let sync = begun.elapsed() / SYNCS;
-    let call = Duration::from_secs(1) / u32::try_from(calls)?.max(1);
     let both = 1.0 / (call + sync).as_secs_f64();
     println!(
         "a call that writes nothing takes {call:.0?}, a sync of this disk {sync:.0?}: {both:.0} of both in a second"
