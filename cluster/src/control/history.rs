@@ -218,7 +218,7 @@ async fn who_writes_at_the_same_time_is_committed_together() {
 async fn of_those_who_want_a_name_in_one_round_one_gets_it() {
     let (clients, store) = clients(1, 60);
     let made = clients.iter().enumerate().map(|(number, client)| {
-        let annotations = Some(Annotations { name: format!("c{}", number % 20), ..Annotations::default() });
+        let annotations = Some(Annotations { name: format!("c{}", number / 3), ..Annotations::default() });
         let (kind, data) = (BlobKind::Config.into(), "x".into());
         let create = CreateBlobRequest { kind, annotations, data, ..CreateBlobRequest::default() };
         client.send(create, async |request| client.control.create_blob(request).await)
