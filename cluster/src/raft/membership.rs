@@ -194,19 +194,29 @@ impl RaftNode {
         }
     }
 
-    /// Gives the leadership to another voter which has been heard of lately. The present lease has to run out first,
-    /// so it takes a second or two.
+    /// Gives the leadership to the voter with most of the log, of those that have been heard of lately. The present lease has to
+    /// run out first, so it takes a second or two.
     ///
     /// # Errors
     /// If there is nobody to take over, or it was not done in time.
     pub(crate) async fn hand_over(&self) -> Result<(), MembershipError> {
-        let successor =
-            self.members().into_iter().find(|m| m.voter && m.raft_id != self.id && self.is_reachable(m.raft_id));
-        let successor = successor.ok_or(MembershipError::Last)?;
-        self.hand_over_to(&successor).await
+        // Nobody votes for who lacks entries, and no lease runs out while some are on their way.
+        let (last, wait) =
+            (self.raft.metrics().borrow().last_log_index, self.raft.wait(Some(self.settings.timing.request())));
+        let committed = wait.applied_index_at_least(last, "another voter has the log").await;
+        committed.map_err(|_| MembershipError::Timeout("no answer from a majority".into()))?;
+        let members = self.members();
+        let others = members.iter().filter(|m| m.voter && m.raft_id != self.id && self.is_reachable(m.raft_id));
+        self.hand_over_to(self.furthest(others).ok_or(MembershipError::Last)?).await
     }
 
-    /// The same to that one. Cancel safe.
+    /// Which of them has most of this leader's log.
+    pub(super) fn furthest<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Option<&'a Member> {
+        let matched = self.raft.metrics().borrow().replication.clone().unwrap_or_default();
+        members.max_by_key(|member| matched.get(&member.raft_id).copied())
+    }
+
+    /// Gives the leadership to that one. Cancel safe.
     pub(super) async fn hand_over_to(&self, successor: &Member) -> Result<(), MembershipError> {
         let _silence = Silence::begin(self);
         let timing = self.settings.timing;

@@ -330,6 +330,25 @@ async fn members_behind_slow_links_get_their_entries_and_keep_their_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_leadership_is_handed_to_who_has_the_log_once_he_has_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = three(&directory).await;
+    members[1..].sort_by_key(|member| member.node.id());
+    let [leader, stuck, far] = &members;
+    stuck.takes_nothing.store(true, Ordering::Relaxed);
+    leader.write(0..1).await;
+    far.is_far.store(true, Ordering::Relaxed);
+    let large = Task { id: "far".repeat(10_000).into(), ..Task::default() };
+    leader.node.limit(Timing::default().follower(), leader.node.propose(vec![create(large)])).await.unwrap_err();
+    leader.node.hand_over().await.unwrap();
+    far.leads().await;
+    far.has_tasks(2).await;
+    for member in members {
+        member.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dead_leader_is_followed_by_another() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second, third] = three(&directory).await;

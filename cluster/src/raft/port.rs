@@ -80,11 +80,8 @@ impl Port {
             return calls(&reached, witness, own);
         }
         until.rest = Some(self.after(REST_MS));
-        let matched = raft.raft.metrics().borrow().replication.clone().unwrap_or_default();
-        let successor = voters
-            .iter()
-            .filter(|voter| can_succeed(voter.raft_id, own, ids.len(), &reached))
-            .max_by_key(|voter| matched.get(&voter.raft_id).copied());
+        let successor =
+            raft.furthest(voters.iter().filter(|voter| can_succeed(voter.raft_id, own, ids.len(), &reached)));
         tracing::warn!(
             addr = raft.settings.addr.as_str(),
             successor = successor.map_or("none", |successor| successor.addr.as_str()),
