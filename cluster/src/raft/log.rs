@@ -289,10 +289,14 @@ impl Log {
         memory.entries.values().rev().find(beyond).map(|entry| entry.log_id.index)
     }
 
-    /// Nothing is written any more: another may open the file.
-    pub(super) fn close(&self) {
+    /// Returns when nothing is written any more: another may open the file.
+    pub(super) async fn close(&self) {
         self.room.close();
-        self.disk().close();
+        // A write that raft has not waited for holds the lock as long as the disk likes.
+        let log = self.clone();
+        if let Err(error) = files::run_in_turn(self.room.files().as_ref(), move || log.disk().close()).await {
+            tracing::error!(%error, "the raft log was not closed");
+        }
     }
 
     fn disk(&self) -> MutexGuard<'_, Disk> {

@@ -282,7 +282,7 @@ async fn a_rewritten_log_has_records_that_can_be_read_again() {
     assert_eq!(indexes(&open(&path).unwrap()), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
     // The file is another's once it is closed.
     log.disk().begin_copy().unwrap();
-    log.close();
+    log.close().await;
     log.disk().end_copy(Disk::create(log.room.files(), &disk::copy_path(&path), key(), agreed(), &[])).unwrap_err();
     assert!(log.write(Record::Append(vec![entry(9)])).await.is_err());
     assert_eq!(indexes(&open(&path).unwrap()).len(), 9);
@@ -349,11 +349,24 @@ async fn what_the_leaders_disk_has_refused_is_never_committed_nor_followed() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(&directory.path().join("log")).unwrap().of(7);
     log.save_vote(&Vote::new_committed(1, 7)).await.unwrap();
-    log.close();
+    log.close().await;
     log.blocking_append([entry(0)]).await.unwrap();
     for _ in 0..2 {
         log.save_committed(Some(entry(0).log_id)).await.unwrap_err();
     }
     log.blocking_append([entry(1)]).await.unwrap_err();
     assert!(!log.tip.borrow().has_synced(Some(entry(0).log_id)));
+}
+
+#[tokio::test]
+async fn who_closes_it_on_a_hanging_disk_holds_up_nobody_else() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = open(&directory.path().join("log")).unwrap();
+    let mut closing = std::pin::pin!(log.close());
+    {
+        let _hanging = log.disk();
+        assert!(closing.as_mut().now_or_never().is_none());
+    }
+    closing.await;
+    log.write(Record::Append(vec![entry(0)])).await.unwrap_err();
 }

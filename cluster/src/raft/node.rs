@@ -321,7 +321,7 @@ impl RaftNode {
             tracing::error!(%error, "raft did not stop cleanly");
         }
         self.helpers.iter().for_each(JoinHandle::abort);
-        self.log.close();
+        self.log.close().await;
     }
 
     /// Bytes of the entries that its log keeps.
