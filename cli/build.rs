@@ -32,10 +32,6 @@ fn main() -> Result<(), Box<dyn Error>> {
             tell(&format!("-T{}", path.display()));
         }
     }
-    // Cargo forgets the profile's `strip` for a package with a level of optimisation of its own.
-    if is("PROFILE", "release") {
-        tell("-Wl,--strip-all");
-    }
     Ok(())
 }
 
