@@ -229,6 +229,12 @@ impl Hasher {
 pub struct ImageId(pub Digest);
 
 impl ImageId {
+    /// The one that a text spells out wholly, with or without `sha256:`. No registry knows an image by it.
+    #[must_use]
+    pub fn whole(text: &str) -> Option<ImageId> {
+        Digest::from_hex(text.strip_prefix("sha256:").unwrap_or(text)).map(ImageId)
+    }
+
     /// The first 12 hexadecimal digits, as `docker images` shows them.
     #[must_use]
     pub fn short(&self) -> String {

@@ -143,3 +143,23 @@ fn a_node_that_is_lost_in_the_middle_costs_only_time() {
     registry.go_on();
     assert_eq!(wait_running(one, "second", 1)[0].node, "node3");
 }
+
+#[test]
+fn an_image_that_is_given_by_its_id_runs_where_it_is_and_is_asked_of_no_registry() {
+    let lab = Lab::new(2).unwrap();
+    let one = lab.node(1);
+    swarm::form(&lab, 1);
+    one.skep(&["pull", "-q", "busybox"]).ok();
+    let id = one.skep(&["images", "-q", "--no-trunc", "busybox"]).ok();
+    for (name, image) in [("whole", id.trim()), ("digits", id.trim().trim_start_matches("sha256:"))] {
+        let made = create(one, name, &["--mode", "global", "--restart-condition", "none"], image);
+        assert!(made.code == 0 && made.stderr.is_empty(), "{made}");
+        wait_until(Duration::from_secs(20), "one task that runs and one that is rejected", || {
+            let tasks = swarm::tasks(one, name);
+            let runs = tasks.iter().any(|task| task.node == one.name && task.current.starts_with("Running"));
+            let lacks =
+                tasks.iter().any(|task| task.current.starts_with("Rejected") && task.error.contains("No such image"));
+            (runs && lacks).then_some(()).ok_or(format!("{tasks:#?}"))
+        });
+    }
+}

@@ -3,7 +3,7 @@
 //!
 //! Used by the controllers. What is pinned to a digest and here is never looked up, and asked of other nodes before the
 //! registry where it is not; what else is here is looked up for a newer one, and used as it is when the registry does not
-//! answer.
+//! answer. What is given by its id is here or nowhere.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -18,7 +18,7 @@ use prometheus_client::registry::Registry;
 use skep_cluster::executor::ExecutorError;
 use skep_cluster::traces::{TRACED, traced};
 use skep_common::ErrorKind;
-use skep_image::{Credentials, NoProgress, Progress, PullError, PullOptions, Reference, pin};
+use skep_image::{Credentials, ImageId, NoProgress, Progress, PullError, PullOptions, Reference, pin};
 use skep_runtime::Runtime;
 use tokio::time::Instant;
 use tracing::field::Empty;
@@ -168,6 +168,11 @@ impl Pulls {
     }
 
     async fn find_or_pull(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
+        if ImageId::whole(image).is_some() {
+            let remedy = "load it on this node, or give the service the image's name instead of its id";
+            let missing = || ExecutorError::Fatal(format!("No such image: {image}: {remedy}"));
+            return self.is_here(image).await?.then_some(()).ok_or_else(missing);
+        }
         let reference: Reference = image.parse().map_err(|error| ExecutorError::Fatal(chain_of(&error)))?;
         if reference.digest().is_some() && (self.is_here(image).await? || self.is_here_by_tag(&reference).await?) {
             return Ok(());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use skep_cluster::api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
-use skep_image::{PullError, PullOptions, Reference, RegistryError, made_for, pin};
+use skep_image::{ImageId, PullError, PullOptions, Reference, RegistryError, made_for, pin};
 
 use crate::blocking::aside;
 use crate::error::{Error, Result, chain_of};
@@ -48,7 +48,7 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Option<String>> {
         let container = task.container.get_or_insert_default();
-        let reference = named(container)?;
+        let Some(reference) = named(container)? else { return Ok(None) };
         if pinning.with_auth {
             log_in(container, &reference, registries).await?;
         }
@@ -90,7 +90,7 @@ impl Swarm {
         registries: &PullOptions,
     ) -> Result<Option<String>> {
         let container = task.container.get_or_insert_default();
-        let reference = named(container)?;
+        let Some(reference) = named(container)? else { return Ok(None) };
         log_in(container, &reference, registries).await?;
         let is_refused = self.try_credentials(container, &reference, registries).await;
         let name = reference.familiar_name();
@@ -220,8 +220,12 @@ fn told(skep_image::Platform { os, architecture, .. }: skep_image::Platform) -> 
     Platform { architecture, os }
 }
 
-fn named(container: &ContainerSpec) -> Result<Reference> {
-    container.image.parse().map_err(|error| Error::bad_argument(chain_of(&error)))
+/// `None` where the image is given by its id.
+fn named(container: &ContainerSpec) -> Result<Option<Reference>> {
+    if ImageId::whole(&container.image).is_some() {
+        return Ok(None);
+    }
+    container.image.parse().map(Some).map_err(|error| Error::bad_argument(chain_of(&error)))
 }
 
 /// Has the managers told where it is the credentials that the registry has refused: other services of the account keep theirs.
