@@ -13,6 +13,11 @@ use std::{env, fs};
 const HOT: &str = "hot.txt";
 /// For `make order`: where the linker is to say where each function is, which then has a place of its own.
 const MAP: &str = "SKEP_LINK_MAP";
+/// A release aborts where it panics and has no names for a backtrace, yet the compiler leaves it tables for unwinding: a ninth of the
+/// file. Without them libgcc would abort whoever has set `RUST_BACKTRACE`, so a function that only returns 0 walks the stack.
+const NO_UNWINDING: &str = "\
+    SECTIONS { /DISCARD/ : { *(.eh_frame) *(.eh_frame_hdr) } } INSERT AFTER .text;\n\
+    _Unwind_Backtrace = sched_yield;\n";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={HOT}");
@@ -28,7 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         tell("-Wl,-z,keep-text-section-prefix");
         if is("PROFILE", "release") {
             let path = PathBuf::from(env::var("OUT_DIR")?).join("hot.ld");
-            fs::write(&path, script(&fs::read_to_string(HOT)?))?;
+            fs::write(&path, script(&fs::read_to_string(HOT)?) + NO_UNWINDING)?;
             tell(&format!("-T{}", path.display()));
         }
     }

@@ -44,6 +44,12 @@ fn is_at_most_39_megabytes() {
 }
 
 #[test]
+fn who_asks_for_backtraces_gets_his_error_all_the_same() {
+    let mut command = Command::new(skep::binary().unwrap());
+    run(command.args(["pull", "UPPER"]).env("RUST_BACKTRACE", "1")).unwrap().fails_saying(1, &["must be lowercase"]);
+}
+
+#[test]
 fn says_its_version_with_an_empty_environment() {
     let mut command = Command::new(skep::binary().unwrap());
     let said = run(command.arg("--version").env_clear().env("PATH", "")).unwrap().ok();
