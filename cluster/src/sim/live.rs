@@ -446,12 +446,12 @@ async fn a_manager_that_a_node_would_rather_use_has_to_reach_the_leader_first() 
     let (good, clock) = (swarm.addr.borrow().to_string(), Surroundings::system().clock);
     let peers = Arc::new(peers);
     let goes_over = async |session: &str| {
-        // One of them comes after the leader in the node's order.
-        for port in 1..64 {
+        // Each name has an order of its own: in half of them the leader comes first.
+        for name in (0..64).map(|number| format!("node{number}")) {
             let [used, good] =
-                [format!("127.0.0.1:{port}"), good.clone()].map(|addr| ManagerPeer { addr, ..ManagerPeer::default() });
+                ["127.0.0.1:1".to_owned(), good.clone()].map(|addr| ManagerPeer { addr, ..ManagerPeer::default() });
             let known = vec![used.clone()];
-            let managers = Managers::new(peers.clone(), "node", known, Timing::default(), clock.clone());
+            let managers = Managers::new(peers.clone(), &name, known, Timing::default(), clock.clone());
             managers.set(vec![used, good]);
             if managers.returns_to_first(session).await {
                 return !managers.returns_to_first(session).await;
