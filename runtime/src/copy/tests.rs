@@ -136,9 +136,7 @@ fn a_path_is_told_of_with_where_it_leads() {
 
 #[test]
 fn files_are_whose_they_are_given_to() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let to = Place::new();
     let archive = packed(&source(), "/a", false);
     unpack::into_container(&to.root(), "/", Placement::Within, Some((7, 8)), &mut archive.as_slice()).unwrap();
@@ -261,9 +259,7 @@ fn a_container_puts_no_devices_onto_the_machine() {
 
 #[test]
 fn what_is_mounted_for_a_container_is_not_taken_away() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let (from, to) = (source(), Place::new());
     for name in ["run", "mounted"] {
         fs::write(to.path(name), name).unwrap();

@@ -192,10 +192,7 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
 
 /// What does not depend on who makes the container: its program's way, its cgroups, and nothing left of a predecessor.
 fn prepare(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, Paths)> {
-    let filter = match config.privileged {
-        true => None,
-        false => seccomp::filter(&config.seccomp, &config.process.capabilities, &config.filter_dir)?,
-    };
+    let filter = seccomp::container_filter(config, &config.process, config.privileged)?;
     let confinement = Confinement::of(config, warnings)?;
     let plan = Plan::new(&config.process, config.privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&config.cgroup)?;

@@ -40,7 +40,7 @@ pub struct ExecConfig<'a> {
     pub init_start_time: u64,
     /// What to run.
     pub process: Process,
-    /// Give it every capability there is and no filter (`exec --privileged`).
+    /// Give it every capability (`exec --privileged`). The container's seccomp profile still applies.
     pub privileged: bool,
 }
 
@@ -117,10 +117,7 @@ fn plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
     }
     let container = config.container;
     let privileged = config.privileged || container.privileged;
-    let filter = match privileged {
-        true => None,
-        false => seccomp::filter(&container.seccomp, &config.process.capabilities, &container.filter_dir)?,
-    };
+    let filter = seccomp::container_filter(container, &config.process, privileged)?;
     // As docker: what was told when the container started is not told again.
     let confinement = Confinement::of(container, &mut Vec::new())?;
     let plan = Plan::new(&config.process, privileged, filter, confinement, warnings)?;

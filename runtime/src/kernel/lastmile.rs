@@ -114,7 +114,7 @@ impl Plan {
             treatment: Treatment::default(),
             more_files: Vec::new(),
             no_new_privileges: process.no_new_privileges,
-            filter: filter.filter(|_| !privileged),
+            filter,
             filter_flags: 0,
             agent: None,
             confinement,

@@ -65,4 +65,6 @@ pub use own_ids::OwnIds;
 pub use seal::prepare_process;
 pub use skep_common::procfs::start_ticks as start_time;
 pub(crate) use spec::single_devices;
-pub use sys::{share_heaps, trim_memory, trim_stack};
+#[expect(deprecated, reason = "kept for programs written against 0.1.0")]
+pub use sys::trim_stack;
+pub use sys::{share_heaps, trim_memory};

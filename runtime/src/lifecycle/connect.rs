@@ -44,7 +44,11 @@ impl Runtime {
             let is_called = |endpoint: &EndpointConfig| {
                 endpoint.network == network || endpoint.network_name.as_deref() == Some(network)
             };
-            let found = endpoints.iter().position(is_called).or_else(|| {
+            let by_id = endpoints.iter().position(|endpoint| self.network_id(endpoint) == network);
+            // The full id of a network that the container is not on selects no other one by its name.
+            let is_id = self.net().networks().get(network).is_ok_and(|found| found.id.as_str() == network);
+            let by_name = || endpoints.iter().position(is_called).filter(|_| !is_id);
+            let found = by_id.or_else(by_name).or_else(|| {
                 let is_meant = |endpoint| !asked.is_empty() && self.network_id(endpoint).starts_with(&asked);
                 endpoints.iter().position(is_meant)
             });
@@ -149,7 +153,7 @@ impl Runtime {
             return Ok(());
         }
         launch.dns = Some(joined.dns_settings(self.net(), &record.config));
-        files::store_for_now(&paths.launch(), &launch)?;
+        launch.store(&paths)?;
         let ports: DnsPorts = match self.ask_for(&record.id, &Request::Names) {
             Ok(answer) => serde_json::from_slice(&answer).map_err(|_| Error::ShimLost(record.id.clone()))?,
             Err(Error::Refused(reason)) => {

@@ -354,7 +354,9 @@ impl Runtime {
             // One that is to be removed at its end is gone, unless whoever removes it was killed.
             None => {
                 let ended = state.status == Status::Exited && state.started_at.is_some();
-                state.status.is_active() || self.paths(id).run.exists() || (ended && is_transient())
+                state.status.is_active()
+                    || self.paths(id).run.exists()
+                    || (ended && is_transient() && !self.paths(id).is_being_restarted())
             }
         }
     }
@@ -381,7 +383,7 @@ impl Runtime {
         let exit_code = if is_cut_short { KILLED } else { state.exit_code };
         // What ended with the machine did not end now.
         let died = is_cut_short && !rebooted;
-        let remove = record.config.auto_remove && state.started_at.is_some();
+        let remove = record.config.auto_remove && state.started_at.is_some() && !self.paths(id).is_being_restarted();
         // An ordinary user's containers may have no cgroup by which their processes would be found.
         if let Some(init) = state.init.filter(|_| !rebooted)
             && let Err(error) = process::signal(init, libc::SIGKILL)
@@ -452,7 +454,7 @@ impl Runtime {
     /// container itself, too. Idempotent. The caller holds the lock, or is the shim's.
     pub(crate) fn tear_down(&self, id: &str, remove: bool) -> Result<()> {
         let paths = self.paths(id);
-        let launch = files::load::<Launch>(&paths.launch());
+        let launch = Launch::find(&paths);
         let mounted = matches!(launch, Ok(Some(_)));
         let deleted = match launch {
             Ok(Some(launch)) => kernel::delete(&launch.container).map_err(Error::from),

@@ -14,6 +14,7 @@ mod need;
 pub(crate) mod network;
 pub(crate) mod remove;
 mod shared_files;
+mod shutdown;
 pub(crate) mod start;
 pub(crate) mod stop;
 mod user_namespace;

@@ -273,7 +273,7 @@ impl Runtime {
     /// another's by the time the restart policy makes the next life.
     fn shared_network(&self, other: &str) -> Result<(Namespace, Shared)> {
         let (record, state) = self.record(other)?;
-        let launch: Option<Launch> = files::load(&self.paths(&record.id).launch())?;
+        let launch = Launch::find(&self.paths(&record.id))?;
         let launch = launch.filter(|_| state.init.is_some()).ok_or_else(|| {
             Error::InvalidConfig(format!("cannot join network namespace of a non running container: {}", record.id))
         })?;

@@ -208,7 +208,7 @@ impl Runtime {
         if sockets.is_none() {
             launch.dns = None;
         }
-        files::store_for_now(&paths.launch(), &launch)?;
+        launch.store(&paths)?;
         self.journal().mounted(record);
         Ok(sockets)
     }
@@ -301,7 +301,10 @@ impl Runtime {
             shm: self.shared_memory(record)?,
             masked_paths,
             read_only_paths,
-            seccomp: if config.privileged { Seccomp::Unconfined } else { security.seccomp },
+            seccomp: security.seccomp.unwrap_or(match config.privileged {
+                true => Seccomp::Unconfined,
+                false => Seccomp::Default,
+            }),
             apparmor: security.apparmor.unwrap_or(match config.privileged {
                 true => AppArmor::Unconfined,
                 false => AppArmor::Default,
@@ -330,6 +333,8 @@ impl Runtime {
             joined: joined_processes,
             restart: config.restart,
             auto_remove: config.auto_remove,
+            honors_restart_lock: true,
+            is_legacy: false,
             is_task: record.is_task(),
             stdin_open: config.stdin_open,
             stdin_once: config.stdin_once,

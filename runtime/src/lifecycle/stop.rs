@@ -11,7 +11,7 @@ use skep_common::signal;
 use skep_net::SandboxId;
 
 use crate::error::{Error, Result};
-use crate::files::{self, Durability};
+use crate::files::{self, Durability, FileLock};
 use crate::kernel::BlockLimitKind;
 use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::memory::Handed;
@@ -231,10 +231,28 @@ impl Runtime {
         if record.is_task() {
             return Err(Error::TaskRunsOnce(name_or_id.to_owned()));
         }
+        let _keep = record.config.auto_remove.then(|| self.suspend_auto_remove(&record)).transpose()?;
         self.stop(&record.id, options)?;
         let warnings = self.start(&record.id)?;
         self.journal().container(&record, "restart", &[]);
         Ok(warnings)
+    }
+
+    /// Keeps a `--rm` container and its anonymous volumes across a stop, until the lock is dropped. If the caller is killed
+    /// while the container is stopped, the next command removes it, as after any other stop.
+    fn suspend_auto_remove(&self, record: &ContainerRecord) -> Result<FileLock> {
+        let paths = self.paths(&record.id);
+        if Launch::find(&paths)?.is_some_and(|launch| !launch.honors_restart_lock) {
+            return Err(Error::InvalidConfig(format!(
+                "cannot restart container {}: skep 0.1.0 started it with --rm, and its shim would delete it and its \
+                 anonymous volumes on the stop. Save its data, stop it and run it again",
+                record.name
+            )));
+        }
+        FileLock::shared(&paths.restart_lock()).map_err(|error| match error.is_not_found() {
+            true => Error::NoSuchContainer(record.name.clone()),
+            false => error.into(),
+        })
     }
 
     /// Freezes all processes of a container.
@@ -314,11 +332,10 @@ impl Runtime {
             limits.block_devices.retain(|limit| limit.value != 0);
         }
         files::store(&self.paths(id).record(), &record)?;
-        let launch_path = self.paths(id).launch();
-        if let Some(mut launch) = files::load::<Launch>(&launch_path)? {
+        if let Some(mut launch) = Launch::find(&self.paths(id))? {
             launch.restart = record.config.restart;
             launch.container.resources = resources;
-            files::store_for_now(&launch_path, &launch)?;
+            launch.store(&self.paths(id))?;
             if state.status.is_active() {
                 self.ask(id, &Request::Reload)?;
             }

@@ -51,7 +51,7 @@ pub fn features() -> Value {
                     "SCMP_CMP_MASKED_EQ",
                     "SCMP_CMP_NE",
                 ],
-                "archs": ["SCMP_ARCH_AARCH64", "SCMP_ARCH_X86", "SCMP_ARCH_X86_64"],
+                "archs": ["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM", "SCMP_ARCH_X86", "SCMP_ARCH_X86_64"],
                 "knownFlags": FILTER_FLAGS,
                 "supportedFlags": FILTER_FLAGS,
             },

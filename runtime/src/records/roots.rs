@@ -9,6 +9,7 @@
 //!   containers/scaffold/           what every container has below its image's files
 //!   containers/<id>/               64 hexadecimal digits
 //!     lock                         flock(2): held by the command that changes the container
+//!     restart.lock                 flock(2): held by `restart`, so that `--rm` does not remove the stopped container
 //!     config.json                  what the user asked for and what the image added; replaced by rename and update only
 //!     state.json                   life cycle; written by the shim while it lives, else under `lock`
 //!     <id>-json.log[.N[.gz]]       output of driver `json-file`: see crate::logs
@@ -231,6 +232,21 @@ impl ContainerPaths {
         self.run.join("launch.json")
     }
 
+    /// What the first release wrote in place of launch.json.
+    pub(crate) fn legacy_launch(&self) -> PathBuf {
+        self.run.join("sandbox.json")
+    }
+
+    /// Locked by `restart` for as long as it keeps a `--rm` container from being removed.
+    pub(crate) fn restart_lock(&self) -> PathBuf {
+        self.directory.join("restart.lock")
+    }
+
+    /// Whether a `restart` of this container is in progress.
+    pub(crate) fn is_being_restarted(&self) -> bool {
+        matches!(files::FileLock::attempt_existing(&self.restart_lock()), Ok(None))
+    }
+
     pub(crate) fn health(&self) -> PathBuf {
         self.run.join("health.json")
     }
@@ -265,6 +281,7 @@ impl ContainerPaths {
     /// mounted there is the user's.
     pub(crate) fn remove_run_directory(&self) -> Result<()> {
         files::remove_replaced(&self.launch())?;
+        files::remove_replaced(&self.legacy_launch())?;
         files::remove_replaced(&self.health())?;
         files::remove_file(&self.socket())?;
         files::remove_tree(&self.bundle())?;

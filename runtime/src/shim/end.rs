@@ -87,7 +87,8 @@ impl Shim {
         unshare(CloneFlags::CLONE_FS)
             .and_then(|()| setns(&place.mounts, CloneFlags::CLONE_NEWNS))
             .map_err(|errno| Error::system("setns (into the starter's mount namespace)")(errno.into()))?;
-        Runtime::open_existing(place.roots.clone())?.tear_down(&place.id, self.rules.auto_remove)
+        let is_restart = self.state.stopped_by_user && place.paths.is_being_restarted();
+        Runtime::open_existing(place.roots.clone())?.tear_down(&place.id, self.rules.auto_remove && !is_restart)
     }
 
     /// Tells everyone how it ended, and waits a little for them to read it.

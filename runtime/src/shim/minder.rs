@@ -70,7 +70,6 @@ impl Shim {
         };
         if trims {
             // Last: whatever is executed after it is in memory again.
-            kernel::trim_stack();
             kernel::trim_memory();
         }
         watched.poll(timeout)

@@ -43,7 +43,7 @@ pub use stats::{BlockTraffic, Stats, Usage};
 pub use systemd::leave_callers_unit;
 
 /// The cgroup of those who mind containers, beside the containers' own.
-const SHIMS: &str = "shims";
+pub(crate) const SHIMS: &str = "shims";
 /// How long to wait for the freezer, and for killed processes to leave.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long a process that has ended may still be counted.
@@ -395,6 +395,11 @@ impl Paths {
     /// Somebody is there.
     pub(crate) fn remove_deserted(&self) -> Result<()> {
         self.remove_within(LEAVING, || Ok(()))
+    }
+
+    /// Removes the cgroups unless they have processes or children, which are then another program's.
+    pub(crate) fn remove_if_empty(&self) {
+        self.directories().for_each(|directory| drop(fs::remove_dir(directory)));
     }
 
     fn remove_within(&self, patience: Duration, clear: impl Fn() -> Result<()>) -> Result<()> {

@@ -53,7 +53,7 @@ pub(super) fn profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> Result<O
             "the AppArmor profile {named:?} is not loaded: load it with apparmor_parser"
         )));
     }
-    match fs::write(Path::new(DIRECTORY).join(".replace"), COMPILED) {
+    match load_default() {
         Ok(()) => Ok(Some(DEFAULT.to_owned())),
         // Whoever runs this machine as a container has confined all of it, and lets nobody load profiles.
         Err(error) => {
@@ -62,6 +62,14 @@ pub(super) fn profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> Result<O
             Ok(None)
         }
     }
+}
+
+/// Loads the default profile, replacing an older version of it also for the containers that are running.
+///
+/// # Errors
+/// The kernel has no AppArmor, or refuses the profile.
+pub fn load_default() -> std::io::Result<()> {
+    fs::write(Path::new(DIRECTORY).join(".replace"), COMPILED)
 }
 
 /// The kernel lists `NAME (MODE)` for each profile. Where it does not say, executing the program will.

@@ -13,7 +13,7 @@ use super::profile::{
 };
 use crate::kernel::sys::FilterInstruction;
 
-/// Name, and numbers on x86_64, i386 and aarch64.
+/// Name, and numbers on x86_64, i386, aarch64 and arm.
 const NUMBERS: &str = include_str!("syscalls.txt");
 
 /// The kernel's own limit (BPF_MAXINSNS).
@@ -36,6 +36,9 @@ const ARGUMENTS: u32 = 16;
 /// On x86_64, numbers from here on are those of x32, which is not offered.
 const X32: u32 = 0x4000_0000;
 
+/// On 32-bit ARM, numbers from here on are the architecture's private calls, such as `set_tls`.
+const ARM_PRIVATE: u32 = 0xf_0000;
+
 type Program = Vec<FilterInstruction>;
 
 fn op(code: u16, jump_true: u8, jump_false: u8, operand: u32) -> FilterInstruction {
@@ -49,6 +52,7 @@ fn number_of(line: &str, architecture: Architecture) -> Option<(&str, u32)> {
         Architecture::X86_64 => 0,
         Architecture::X86 => 1,
         Architecture::Aarch64 => 2,
+        Architecture::Arm => 3,
     };
     Some((name, words.nth(column)?.parse().ok()?))
 }
@@ -91,6 +95,7 @@ fn section(profile: &Profile, rules: &[Rule], default: u32, architecture: Archit
     let mut known: Vec<(&str, u32)> = NUMBERS.lines().filter_map(|line| number_of(line, architecture)).collect();
     known.sort_by_key(|(_, number)| *number);
     let names: std::collections::HashSet<&str> = profile.names().collect();
+    let private = known.split_off(known.partition_point(|(_, number)| *number < ARM_PRIVATE));
     let newest = known.iter().rev().find(|(name, _)| names.contains(name)).map_or(0, |(_, number)| *number);
 
     // Start of each range, and what happens in it.
@@ -108,7 +113,12 @@ fn section(profile: &Profile, rules: &[Rule], default: u32, architecture: Archit
         add(number + 1, plain(default));
     }
     let is_permissive = matches!(default, ACTION_ALLOW | ACTION_LOG);
-    add(newest + 1, plain(if is_permissive { default } else { errno(libc::ENOSYS) }));
+    let unknown = if is_permissive { default } else { errno(libc::ENOSYS) };
+    add(newest + 1, plain(unknown));
+    for (name, number) in private {
+        add(number, outcome(rules, name, default));
+        add(number + 1, plain(unknown));
+    }
     if architecture == Architecture::X86_64 {
         add(X32, plain(errno(libc::ENOSYS)));
     }
@@ -307,7 +317,15 @@ mod tests {
             ("clone", 17, ACTION_ALLOW),
             ("clone", NEW_USER_NAMESPACE | 17, denied),
             ("socket", 2, ACTION_ALLOW),
+            ("socket", 38, denied),
+            ("socket", 39, ACTION_ALLOW),
             ("socket", 40, denied),
+            ("socket", 41, ACTION_ALLOW),
+            ("socket", 1 << 32 | 38, denied),
+            ("socket", 1 << 32 | 40, denied),
+            ("statmount", 0, ACTION_ALLOW),
+            ("uretprobe", 0, ACTION_ALLOW),
+            ("lsm_set_self_attr", 0, denied),
             ("personality", 0, ACTION_ALLOW),
             ("personality", 0xffff_ffff, ACTION_ALLOW),
             ("personality", 0x0040_0000, denied),
@@ -336,6 +354,17 @@ mod tests {
         // Calls newer than the profile do not exist; gaps in the table are denied.
         assert_eq!(run(&program, native, 700, [0; 6]), errno(libc::ENOSYS));
         assert_eq!(run(&program, native, 400, [0; 6]), denied);
+    }
+
+    #[test]
+    fn programs_for_32_bit_arm_are_filtered_like_native_ones() {
+        let allow = r#"{"names": ["read", "set_tls"], "action": "SCMP_ACT_ALLOW"}"#;
+        let profile = parse(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{allow}]}}"#)).unwrap();
+        let program = section(&profile, &profile.rules(0).unwrap(), errno(libc::EPERM), Architecture::Arm);
+        let of = |number| run(&program, Architecture::Arm.audit(), number, [0; 6]);
+        assert_eq!([of(3), of(ARM_PRIVATE + 5)], [ACTION_ALLOW; 2]);
+        assert_eq!([of(2), of(ARM_PRIVATE + 2)], [errno(libc::EPERM); 2]);
+        assert_eq!(of(700), errno(libc::ENOSYS));
     }
 
     #[test]

@@ -11,13 +11,23 @@ mod profile;
 use std::path::Path;
 
 use super::capabilities;
-use super::config::Seccomp;
+use super::config::{KernelConfig, Process, Seccomp};
 use super::error::{KernelError, Result};
 use crate::kernel::sys::FilterInstruction;
 pub(crate) use agent::Agent;
 
 /// Docker's default profile, written down as data.
 const DEFAULT: &str = include_str!("default.json");
+
+/// The filter for a process of a container. Privileges select the profile's rules for all capabilities; they do not turn it off.
+pub(crate) fn container_filter(
+    container: &KernelConfig,
+    process: &Process,
+    privileged: bool,
+) -> Result<Option<Vec<FilterInstruction>>> {
+    let all = ["ALL".to_owned()];
+    filter(&container.seccomp, if privileged { &all } else { &process.capabilities }, &container.filter_dir)
+}
 
 /// The filter for a process with these capabilities; `None` is no filter.
 pub(crate) fn filter(

@@ -105,6 +105,7 @@ pub(super) enum Architecture {
     X86_64,
     X86,
     Aarch64,
+    Arm,
 }
 
 impl Architecture {
@@ -119,6 +120,7 @@ impl Architecture {
             Self::X86_64 => 0xc000_003e,
             Self::X86 => 0x4000_0003,
             Self::Aarch64 => 0xc000_00b7,
+            Self::Arm => 0x4000_0028,
         }
     }
 
@@ -127,6 +129,7 @@ impl Architecture {
             "SCMP_ARCH_X86_64" => Some(Self::X86_64),
             "SCMP_ARCH_X86" => Some(Self::X86),
             "SCMP_ARCH_AARCH64" => Some(Self::Aarch64),
+            "SCMP_ARCH_ARM" => Some(Self::Arm),
             _ => None,
         }
     }
@@ -137,6 +140,7 @@ impl Architecture {
             Self::X86_64 => "amd64",
             Self::X86 => "x86",
             Self::Aarch64 => "arm64",
+            Self::Arm => "arm",
         }
     }
 }
@@ -185,8 +189,10 @@ impl Profile {
             .flat_map(|map| map.sub_architectures.iter().flatten().map(String::as_str));
         let mut all = vec![native];
         for architecture in names.chain(subs).filter_map(Architecture::from_name) {
-            let possible =
-                architecture == native || (native == Architecture::X86_64 && architecture == Architecture::X86);
+            let possible = matches!(
+                (native, architecture),
+                (Architecture::X86_64, Architecture::X86) | (Architecture::Aarch64, Architecture::Arm)
+            );
             if possible && !all.contains(&architecture) {
                 all.push(architecture);
             }

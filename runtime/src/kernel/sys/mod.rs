@@ -65,24 +65,9 @@ pub fn share_heaps() {
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 2) };
 }
 
-/// Gives the kernel back what this thread's stack held when it was deeper: reading a command line goes deep, serving does not.
-pub fn trim_stack() {
-    /// For the rest of this frame, and the call that does it.
-    const MARGIN: usize = 4 << 10;
-
-    let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    let here = (&raw const maps).addr();
-    let mut mappings = maps.lines().filter_map(Mapping::parse).map(|mapping| mapping.range);
-    let Some(own) = mappings.find(|range| range.contains(&here)) else { return };
-    // The kernel would take all of a page that is begun.
-    let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
-    let Some(page) = page.and_then(|page| usize::try_from(page).ok()) else { return };
-    let unused = here.saturating_sub(MARGIN + own.start) / page * page;
-    // SAFETY: nothing lives below the stack pointer, and this is below whatever the call itself needs.
-    unsafe {
-        libc::madvise(std::ptr::without_provenance_mut(own.start), unused, libc::MADV_DONTNEED);
-    }
-}
+/// Does nothing.
+#[deprecated(since = "0.2.0", note = "stacks are no longer trimmed")]
+pub fn trim_stack() {}
 
 /// Gives the kernel back what this process does not need while it waits: what the allocator keeps for later, and the parts of
 /// the program, most of which only its start needed. Those that are needed again are in the page cache.

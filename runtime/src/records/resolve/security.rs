@@ -43,7 +43,7 @@ pub(super) fn capabilities(add: &[String], drop: &[String]) -> Result<Vec<String
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Security {
     pub(crate) no_new_privileges: bool,
-    pub(crate) seccomp: Seccomp,
+    pub(crate) seccomp: Option<Seccomp>,
     pub(crate) system_paths_unconfined: bool,
     pub(crate) writable_cgroups: bool,
     pub(crate) apparmor: Option<AppArmor>,
@@ -86,12 +86,12 @@ pub(crate) fn security(config: &ContainerConfig) -> Result<Security> {
         match (name, value) {
             ("no-new-privileges", "" | "true") => security.no_new_privileges = true,
             ("no-new-privileges", "false") => security.no_new_privileges = false,
-            ("seccomp", "unconfined") => security.seccomp = Seccomp::Unconfined,
-            ("seccomp", "builtin") => security.seccomp = Seccomp::Default,
+            ("seccomp", "unconfined") => security.seccomp = Some(Seccomp::Unconfined),
+            ("seccomp", "builtin") => security.seccomp = Some(Seccomp::Default),
             ("seccomp", profile) => {
                 let profile = serde_json::from_str(profile)
                     .map_err(|error| Error::InvalidConfig(format!("Decoding seccomp profile failed: {error}")))?;
-                security.seccomp = Seccomp::Profile(profile);
+                security.seccomp = Some(Seccomp::Profile(profile));
             }
             ("systempaths", "unconfined") => security.system_paths_unconfined = true,
             ("writable-cgroups", "true") => security.writable_cgroups = true,
@@ -165,10 +165,10 @@ mod tests {
             |options: &[&str]| security(&ContainerConfig { security_opt: strings(options), ..Default::default() });
         assert!(read(&["no-new-privileges"]).unwrap().no_new_privileges);
         assert!(!read(&["no-new-privileges=false"]).unwrap().no_new_privileges);
-        assert_eq!(read(&["seccomp=unconfined"]).unwrap().seccomp, Seccomp::Unconfined);
+        assert_eq!(read(&["seccomp=unconfined"]).unwrap().seccomp, Some(Seccomp::Unconfined));
         assert!(matches!(
             read(&["seccomp={\"defaultAction\":\"SCMP_ACT_ALLOW\"}"]).unwrap().seccomp,
-            Seccomp::Profile(_)
+            Some(Seccomp::Profile(_))
         ));
         assert!(read(&["seccomp=/no/json"]).is_err());
         let parts = read(&["label=type:db_t", "label=disable"]).unwrap().selinux;

@@ -1,0 +1,31 @@
+//! Takes everything of a node out of the kernel, for `system uninstall`.
+
+use crate::error::Result;
+use crate::kernel::CgroupPath;
+use crate::kernel::cgroup::{Paths as Cgroup, SHIMS};
+use crate::records::roots::Roots;
+use crate::runtime::Runtime;
+
+impl Runtime {
+    /// Stops all containers as [`Runtime::halt`] does, and removes the node's network namespaces, links, firewall rules and
+    /// cgroups. Stored data stays. The node's agent must not be running.
+    ///
+    /// # Errors
+    /// The state cannot be read, or the kernel refuses. Calling it again continues.
+    pub fn shut_down(roots: Roots) -> Result<()> {
+        let runtime = Self::open_existing(roots)?;
+        // Before the halt, because it restarts containers whose shims were killed.
+        runtime.heal()?;
+        runtime.halt()?;
+        runtime.heal()?;
+        runtime.net().teardown_node()?;
+        runtime.net().remove_host_links()?;
+        let parent = runtime.roots().cgroup_parent.clone();
+        Cgroup::find(&CgroupPath { parent: parent.clone(), name: SHIMS.to_owned() })?.remove()?;
+        if let Some((above, name)) = parent.rsplit_once('/').filter(|(_, name)| !name.is_empty()) {
+            Cgroup::find(&CgroupPath { parent: format!("/{}", above.trim_start_matches('/')), name: name.to_owned() })?
+                .remove_if_empty();
+        }
+        Ok(())
+    }
+}
