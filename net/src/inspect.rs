@@ -36,6 +36,9 @@ impl Net {
         let state = self.state()?;
         let overlay = state.node.as_ref().and_then(|node| Some((node, find_overlay(node, name)?)));
         match (self.networks.get(name), overlay) {
+            (Ok(definition), Some((node, network))) if network.id.as_str() == name && definition.id != network.id => {
+                Ok(overlay_view(&state, node, network))
+            }
             (Ok(definition), _) => Ok(local_view(&state, definition)),
             (Err(_), Some((node, network))) => Ok(overlay_view(&state, node, network)),
             (Err(failure), None) => Err(failure),
@@ -212,7 +215,8 @@ fn barrier_finding(barrier: &Barrier) -> Option<Finding> {
 
 fn find_overlay<'a>(node: &'a NodeRecord, name: &str) -> Option<&'a OverlayIntent> {
     let networks = &node.intent.networks;
-    let exact = networks.iter().find(|network| network.name == name || network.id.as_str() == name);
+    let by_id = networks.iter().find(|network| network.id.as_str() == name);
+    let exact = by_id.or_else(|| networks.iter().find(|network| network.name == name));
     exact.or_else(|| networks.iter().find(|network| !name.is_empty() && network.id.as_str().starts_with(name)))
 }
 

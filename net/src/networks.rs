@@ -65,6 +65,25 @@ impl Net {
         Ok(definition)
     }
 
+    /// Removes the bridges and VLAN links of all local networks from the host, and takes the bridges out of firewalld's zone. The
+    /// networks stay defined, and get their links back when a container joins. No container may be running.
+    ///
+    /// # Errors
+    /// [`Error::NetworkInUse`], or the kernel refuses.
+    pub fn remove_host_links(&self) -> Result<()> {
+        let lock = self.paths.hold()?;
+        let mut state = self.state()?;
+        state.networks.values().try_for_each(|network| require_unused(&state, network))?;
+        let networks: Vec<NetworkDefinition> = std::mem::take(&mut state.networks).into_values().collect();
+        for link in networks.iter().filter_map(|network| link_of(&state, network)) {
+            self.remove_host_link(&state, &link)?;
+        }
+        drop(lock);
+        let bridges = networks.iter().filter(|network| network.is_bridged()).map(plan::bridge_name);
+        bridges.chain([names::GATEWAY_BRIDGE.to_owned()]).for_each(|bridge| firewalld::forget(&bridge));
+        Ok(())
+    }
+
     /// Removes from the host what a local network had there.
     pub(crate) fn remove_host_link(&self, state: &State, link: &str) -> Result<()> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());

@@ -373,8 +373,15 @@ fn sorted(mut all: Vec<NetworkDefinition>) -> Vec<NetworkDefinition> {
     all
 }
 
+/// A full id wins over a name: a network can be named like the id of another.
+fn by_id_or_name<'a>(all: &'a [NetworkDefinition], name: &str) -> Option<&'a NetworkDefinition> {
+    all.iter()
+        .find(|network| network.id.as_str() == name)
+        .or_else(|| all.iter().find(|network| network.is_called(name)))
+}
+
 fn find(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
-    if let Some(found) = all.iter().find(|network| network.is_called(name)) {
+    if let Some(found) = by_id_or_name(&all, name) {
         return Ok(found.clone());
     }
     let mut matching = all.into_iter().filter(|network| network.id.as_str().starts_with(name));
@@ -546,7 +553,7 @@ fn with_settings(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<N
     if spec.subnet.is_some() || spec.ipv6.is_some() || !spec.options.is_empty() || spec.internal {
         return unfit(format!("it has the settings of {source}: leave out its own"));
     }
-    let Some(found) = existing.iter().find(|network| network.is_called(source)) else {
+    let Some(found) = by_id_or_name(existing, source) else {
         return unfit(format!(
             "there is no network {source} here to take the settings from: make one with --config-only"
         ));

@@ -17,7 +17,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_cluster::api::{
     Annotations, CreateNetworkRequest, GetNetworkRequest, GetNetworkResponse, IpamConfig, NetworkSpec as SwarmSpec,
 };
-use skep_net::{Ipv6Pool, NetworkDriver, NetworkSpec, NetworkView};
+use skep_net::{Ipv6Pool, NetworkDefinition, NetworkDriver, NetworkSpec, NetworkView};
 
 pub use self::connect::Joining;
 pub use self::examine::Examined;
@@ -51,7 +51,7 @@ impl Engine {
             own.is_some_and(|network| network.name == name && network.has_names())
         } else {
             let asked = tokio::time::timeout(NAME_PATIENCE, self.ask_about(name.to_owned())).await;
-            matches!(asked, Ok(Ok(answer)) if is_called(&answer, name))
+            matches!(asked, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| of_swarm(it).name == name))
         };
         match is_taken {
             true => Err(Error::conflict(format!("network with name {name} already exists"))),
@@ -153,7 +153,9 @@ impl Engine {
     /// As [`Self::inspect_network`].
     pub fn begin_network_inspection(&self, name: &str) -> Result<Option<Network>> {
         match self.machine_network(name)? {
-            Some(view) if is_own(&view) && view.definition.as_ref().is_some_and(|network| network.is_called(name)) => {
+            Some(view)
+                if is_own(&view) && view.definition.as_ref().is_some_and(|network| is_certain(network, name)) =>
+            {
                 Ok(Some(shape::of_machine(&view)))
             }
             _ if self.is_in_swarm() => Ok(None),
@@ -186,6 +188,12 @@ impl Engine {
     pub(crate) async fn meant_network(&self, name: &str) -> Result<Meant> {
         let local = self.view(name).await?.filter(is_own);
         match (self.ask_about(name.to_owned()).await, local) {
+            (Err(error), Some(view)) if error.kind() == ErrorKind::NotAManager && has_name(&view, name) => {
+                Ok(Meant::Machines(Box::new(view)))
+            }
+            (Ok(answer), Some(view)) if !is_called(&answer, name) && has_name(&view, name) => {
+                Ok(Meant::Machines(Box::new(view)))
+            }
             (Ok(answer), Some(_)) if !is_called(&answer, name) => {
                 Err(Error::bad_argument(format!("network {name} is ambiguous (2 matches found based on ID prefix)")))
             }
@@ -260,6 +268,18 @@ pub(crate) enum Meant {
 /// Whether it is this machine's alone, and not its part of one of the swarm's.
 fn is_own(view: &NetworkView) -> bool {
     view.definition.as_ref().is_some_and(|network| !network.is_swarms)
+}
+
+/// Whether `name` means this local network whatever the swarm has: it is the network's id, or its name and not in the form of
+/// a swarm network's id, which would win over a name.
+pub(crate) fn is_certain(network: &NetworkDefinition, name: &str) -> bool {
+    const SWARM_ID_LENGTH: usize = 25;
+    let is_base36 = name.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
+    network.is_called(name) && !(name.len() == SWARM_ID_LENGTH && is_base36)
+}
+
+fn has_name(view: &NetworkView, name: &str) -> bool {
+    view.definition.as_ref().is_some_and(|network| network.name == name)
 }
 
 fn is_called(answer: &GetNetworkResponse, name: &str) -> bool {

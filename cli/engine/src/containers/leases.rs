@@ -54,7 +54,8 @@ impl Engine {
         }
         for (index, EndpointConfig { network: name, .. }) in config.endpoints.iter().enumerate() {
             match runtime.net().networks().get(name) {
-                Ok(network) if network.is_called(name) && !network.is_swarms || !self.is_in_swarm() => {}
+                Ok(network)
+                    if crate::networks::is_certain(&network, name) && !network.is_swarms || !self.is_in_swarm() => {}
                 Ok(_) => overlays.push(index),
                 Err(skep_net::Error::NetworkNotFound { .. }) if self.is_in_swarm() => overlays.push(index),
                 Err(error) => return Err(error.into()),

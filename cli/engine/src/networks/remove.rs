@@ -80,7 +80,7 @@ impl Engine {
     pub fn begin_network_removal(&self, name: &str) -> Result<bool> {
         let runtime = self.runtime()?;
         match runtime.net().networks().get(name) {
-            Ok(network) if !self.is_in_swarm() || (network.is_called(name) && !network.is_swarms) => {
+            Ok(network) if !self.is_in_swarm() || (super::is_certain(&network, name) && !network.is_swarms) => {
                 let removed = runtime.net().remove_network(network.id.as_str())?;
                 runtime.journal().network("destroy", &removed);
                 Ok(true)
