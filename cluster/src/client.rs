@@ -1,5 +1,7 @@
 //! For programs on the same machine: the agent's services over its unix socket, with errors of the crate's own type.
 
+mod upgrade;
+
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -41,6 +43,9 @@ use crate::error::Error;
 use crate::model::TunnelEnd;
 use crate::parts::{self, Parted};
 use crate::tunnel::{self, OpenError, Tunnel};
+
+/// Metadata with the id of the node to which a manager's agent forwards a call of the `Upgrade` service.
+pub(crate) const TARGET_NODE: &str = "skep-node";
 
 /// Only tasks come in parts: any other list is one answer, with up to two specifications for each service.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;

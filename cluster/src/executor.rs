@@ -3,6 +3,7 @@
 //! Implemented in `skep-engine` over the `runtime`, `net` and `image` crates, and by `sim::Machine` under test.
 
 mod images;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +14,8 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use images::{ImagePeer, ImagePeers, ImageShelf};
+pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
+pub use upgrade::Upgrader;
 
 use crate::model::{
     AssignedBlob, ContainerStatus, LogLine, LogOptions, NetworkId, NetworkKey, NetworkReport, NetworkTables,
@@ -212,6 +214,11 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Whom to ask for a task's image before a registry, from now on.
     fn meet(&self, _peers: Arc<dyn ImagePeers>) {}
+
+    /// The agent's binary; `None` if managers cannot upgrade it.
+    fn upgrader(&self) -> Option<Arc<dyn Upgrader>> {
+        None
+    }
 
     /// The addresses of a host that is no part of the swarm.
     async fn look_up(&self, name: &str) -> Result<Vec<IpAddr>, ExecutorError>;

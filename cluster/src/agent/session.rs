@@ -205,8 +205,16 @@ async fn heartbeat(
         let network_report = reading.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
         let disk_trouble = disk_trouble(config, shared);
-        let request =
-            HeartbeatRequest { session_id, returns: false, network_report, usage, busy_quarters, disk_trouble };
+        let restart_pending = config.executor.upgrader().is_some_and(|upgrader| upgrader.is_restart_pending());
+        let request = HeartbeatRequest {
+            session_id,
+            returns: false,
+            network_report,
+            usage,
+            busy_quarters,
+            disk_trouble,
+            restart_pending,
+        };
         let sent = shared.lease.moment();
         match limited(config, "a heartbeat", client.heartbeat(request)).await {
             Ok(answer) => {

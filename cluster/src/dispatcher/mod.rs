@@ -288,15 +288,14 @@ impl Shared {
 
     /// Notes that a node in session is there, and what it tells of its networks and its disk. That can wait: a full disk is to
     /// end no session, as tasks may depend on it.
-    async fn note(&self, id: &NodeId, network_report: Option<NetworkReport>, disk_trouble: &str) -> Result<(), Status> {
+    async fn note(&self, id: &NodeId, network_report: Option<NetworkReport>, message: String) -> Result<(), Status> {
         let view = self.store.view();
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
         let is_doubted = node.status.state != NodeState::Ready;
         let network_report = network_report.filter(has_room);
         // Before every manager knows such reports, none is stored.
         let news = network_report.filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_reported(report));
-        let message = Node::message_of(disk_trouble);
-        if !is_doubted && news.is_none() && node.cannot_write() != message.is_empty() {
+        if !is_doubted && news.is_none() && node.has_message_like(&message) {
             return Ok(());
         }
         let now_ns = self.surroundings.clock.now_ns();
@@ -479,8 +478,15 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
         let caller = caller(&request)?;
         let period = self.shared.period();
-        let HeartbeatRequest { session_id, returns, network_report, usage, busy_quarters, disk_trouble } =
-            request.into_inner();
+        let HeartbeatRequest {
+            session_id,
+            returns,
+            network_report,
+            usage,
+            busy_quarters,
+            disk_trouble,
+            restart_pending,
+        } = request.into_inner();
         let session = self.shared.sessions.beat(&caller.node_id, &session_id, returns, period)?;
         let store = self.shared.store.as_ref();
         if store.level() > session.level && !returns {
@@ -493,7 +499,11 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.usages.tell(&view, &caller.node_id, usage);
         self.shared.loads.tell(&view, &caller.node_id, busy_quarters);
         let measured_tasks = usage::measured(&view, &caller.node_id);
-        self.shared.note(&caller.node_id, network_report, &disk_trouble).await?;
+        let message = match restart_pending && disk_trouble.is_empty() {
+            true => Node::RESTART_PENDING.to_owned(),
+            false => Node::message_of(&disk_trouble),
+        };
+        self.shared.note(&caller.node_id, network_report, message).await?;
         if returns {
             self.shared.note_restart(&caller.node_id).await;
         }

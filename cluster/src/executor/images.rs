@@ -27,6 +27,29 @@ pub trait ImageShelf: Send + Sync + 'static {
 pub trait ImagePeers: Send + Sync + 'static {
     /// Those who have an image, or are getting it, the best first: nobody, if the registry is to be asked.
     async fn seek(&self, image: &str) -> Vec<Arc<dyn ImagePeer>>;
+
+    /// As [`Self::seek`], but also reports the nodes that have the image and were not reached.
+    async fn sources(&self, image: &str, _effort: Effort) -> ImageSources {
+        ImageSources { peers: self.seek(image).await, unreachable: Vec::new() }
+    }
+}
+
+/// How hard to try to reach the nodes that have an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effort {
+    /// The registry may have it too: try each node once, and skip those that timed out recently.
+    Quick,
+    /// The registry has failed: try every node, for as long as an agent takes to restart.
+    LastResort,
+}
+
+/// The nodes that have an image.
+#[derive(Debug, Default)]
+pub struct ImageSources {
+    /// Those that are connected, the best first.
+    pub peers: Vec<Arc<dyn ImagePeer>>,
+    /// For each of the others, a sentence with its name and the reason.
+    pub unreachable: Vec<String>,
 }
 
 /// Another node that may have an image.

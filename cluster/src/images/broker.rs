@@ -144,7 +144,10 @@ impl images_server::Images for Broker {
         let is_like_it = |id: &NodeId| own.zip(view.nodes().get(id)).is_none_or(|(own, other)| are_alike(own, other));
         let is_there = |id: &NodeId| address_of(id).is_some() && is_like_it(id);
         let found = self.places().seek(&node, &image, is_there, self.clock.instant());
-        let source = |id: NodeId| Some(ImageSource { addr: address_of(&id)?, node_id: id.into() });
+        let source = |id: NodeId| {
+            let hostname = view.nodes().get(&id)?.hostname().to_owned();
+            Some(ImageSource { addr: address_of(&id)?, hostname, node_id: id.into() })
+        };
         Ok(Response::new(SeekImageResponse { sources: found.into_iter().filter_map(source).collect() }))
     }
 

@@ -22,7 +22,7 @@ use crate::api::{
     AuthorizeImageRequest, FetchLayerRequest, ImageSource, LayerPart, SeekImageRequest, SessionMessage,
     TellImagesRequest,
 };
-use crate::executor::{ImagePeer, ImagePeers, ImageShelf};
+use crate::executor::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
 use crate::model::{NODE_PORT, NodeId};
 use crate::surroundings::Clock;
 use crate::timing::Timing;
@@ -34,10 +34,13 @@ const SENT_MAX: usize = 64;
 const LOOK: Duration = Duration::from_secs(3);
 /// While a node is alone in its swarm, nobody waits for its images: they are only shown.
 const LOOK_ALONE: Duration = Duration::from_secs(30);
-/// A node that cannot be reached is not tried again for so long: a firewall may be in the way.
+/// After a connection to a node has timed out, pulls ask the registry first for this long: a firewall may drop the packets.
 const AVOIDED: Duration = Duration::from_secs(300);
 /// Longest wait for a connection to another node, milliseconds before they are scaled.
 const REACH_MS: u64 = 2000;
+/// How long the last sources of an image are retried, and the pause between attempts; milliseconds before they are scaled.
+const RETRY_MS: u64 = 10_000;
+const RETRY_PAUSE_MS: u64 = 500;
 
 /// What a node needs for it. Cheap to clone.
 #[derive(Clone)]
@@ -51,7 +54,7 @@ struct Shared {
     tls: Arc<Tls>,
     timing: Timing,
     clock: Arc<dyn Clock>,
-    /// Nodes that could not be reached, and when that was.
+    /// Nodes to which a connection timed out, and when.
     avoided: Mutex<BTreeMap<NodeId, Instant>>,
     /// What a leader knows of the images here, by his session; `None` where he has to be told anew.
     told: Mutex<Option<(String, TellImagesRequest)>>,
@@ -185,52 +188,73 @@ impl Shared {
         avoided.contains_key(node)
     }
 
-    async fn connect(&self, source: ImageSource, image: &str) -> Option<Arc<dyn ImagePeer>> {
-        let (node, ip) = (NodeId::from(source.node_id), source.addr.parse::<IpAddr>().ok()?);
-        if self.is_avoided(&node) {
-            return None;
+    /// Connects to one source. The error names the node and the reason.
+    async fn connect(&self, source: &ImageSource, image: &str, effort: Effort) -> Result<Arc<dyn ImagePeer>, String> {
+        let node = NodeId::from(source.node_id.as_str());
+        let name = if source.hostname.is_empty() { &source.node_id } else { &source.hostname };
+        let failure =
+            |reason: &str| format!("node {name} has it but is unreachable at {}:{NODE_PORT}: {reason}", source.addr);
+        let ip = source.addr.parse::<IpAddr>().map_err(|error| failure(&error.to_string()))?;
+        if effort == Effort::Quick && self.is_avoided(&node) {
+            return Err(failure("a recent connection timed out"));
         }
-        let addr = SocketAddr::new(ip, NODE_PORT);
-        let connecting = wire::channel_to_node(addr, &node, &self.tls, self.timing);
-        let limit = self.timing.scale(REACH_MS);
-        let reason = match self.clock.limit(limit, connecting).await {
-            Ok(Ok(channel)) => {
-                let (clock, patience) = (self.clock.clone(), self.timing.request());
-                return Some(Arc::new(Peer {
-                    node,
-                    image: image.to_owned(),
-                    channel,
-                    clock,
-                    patience,
-                    received: Arc::default(),
-                }));
+        let connecting = wire::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
+        let channel = match self.clock.limit(self.timing.scale(REACH_MS), connecting).await {
+            Ok(connected) => connected.map_err(|error| failure(&crate::error::chain(&error)))?,
+            Err(timeout) => {
+                self.avoided().insert(node, self.clock.instant());
+                return Err(failure(&timeout.to_string()));
             }
-            Ok(Err(error)) => crate::error::chain(&error),
-            Err(late) => late.to_string(),
         };
-        tracing::info!(node.id = %node, %addr, reason, "no images from this node for some minutes");
-        self.avoided().insert(node, self.clock.instant());
-        None
+        self.avoided().remove(&node);
+        let (clock, patience) = (self.clock.clone(), self.timing.request());
+        Ok(Arc::new(Peer { node, image: image.to_owned(), channel, clock, patience, received: Arc::default() }))
+    }
+
+    /// Asks the leader which nodes have an image.
+    async fn locate(&self, image: &str) -> Vec<ImageSource> {
+        let request = SeekImageRequest { image: image.to_owned() };
+        let found = async { self.answer(self.leader().await?.seek(request)).await }.await;
+        // The leader now assumes that this node no longer has the image.
+        *self.told() = None;
+        found.map(|found| found.sources).unwrap_or_else(|status| {
+            tracing::debug!(
+                image,
+                reason = wire::explain(&status),
+                "the leader did not say which nodes have the image"
+            );
+            Vec::new()
+        })
     }
 }
 
 #[async_trait]
 impl ImagePeers for Exchange {
     async fn seek(&self, image: &str) -> Vec<Arc<dyn ImagePeer>> {
-        let request = SeekImageRequest { image: image.to_owned() };
-        let found = async { self.shared.answer(self.shared.leader().await?.seek(request)).await };
-        let found = found.await;
-        // Whoever seeks an image is taken for one that has it no more.
-        *self.shared.told() = None;
-        match found {
-            Ok(found) => {
-                let connecting = found.sources.into_iter().map(|source| self.shared.connect(source, image));
-                join_all(connecting).await.into_iter().flatten().collect()
+        self.sources(image, Effort::Quick).await.peers
+    }
+
+    async fn sources(&self, image: &str, effort: Effort) -> ImageSources {
+        let shared = &self.shared;
+        let sources = shared.locate(image).await;
+        let deadline = shared.clock.instant() + shared.timing.scale(RETRY_MS);
+        loop {
+            let mut found = ImageSources::default();
+            for connected in join_all(sources.iter().map(|source| shared.connect(source, image, effort))).await {
+                match connected {
+                    Ok(peer) => found.peers.push(peer),
+                    Err(reason) => found.unreachable.push(reason),
+                }
             }
-            Err(status) => {
-                tracing::debug!(image, reason = wire::explain(&status), "nobody says who has the image");
-                Vec::new()
+            let is_lacking = found.peers.is_empty() && !found.unreachable.is_empty();
+            if effort == Effort::Quick || !is_lacking || shared.clock.instant() >= deadline {
+                found
+                    .unreachable
+                    .iter()
+                    .for_each(|reason| tracing::info!(image, reason, "skipped a source of an image"));
+                return found;
             }
+            shared.clock.sleep(shared.timing.scale(RETRY_PAUSE_MS)).await;
         }
     }
 }

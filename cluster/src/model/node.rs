@@ -73,6 +73,17 @@ impl Node {
     /// How the message of one begins that cannot write. It is stored: other releases know such a node by these words.
     const CANNOT_WRITE: &str = "takes no new tasks: ";
 
+    /// The status message of a node whose binary was replaced while its agent runs.
+    pub const RESTART_PENDING: &str = "restart pending: a new skep binary is installed; run \"systemctl restart \
+                                       skep-agent\" there, on one manager at a time";
+
+    /// Whether the status message reports the same condition as `message`. Details of a disk failure do not count: each change is
+    /// a write to the Raft log.
+    pub(crate) fn has_message_like(&self, message: &str) -> bool {
+        let condition = |message: &str| (message.starts_with(Self::CANNOT_WRITE), message == Self::RESTART_PENDING);
+        condition(&self.status.message) == condition(message)
+    }
+
     /// What is shown of one that is there, and tells this of its disk. Every manager keeps it, and terminals get it.
     pub(crate) fn message_of(disk_trouble: &str) -> String {
         let told: String = disk_trouble.chars().filter(|letter| !letter.is_control()).take(400).collect();

@@ -4,6 +4,7 @@ mod certificate;
 mod moves;
 mod quorum;
 mod recovery;
+mod upgrade;
 mod vitals;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -469,14 +470,15 @@ impl Active {
         }
     }
 
-    /// Gives images to other nodes, has the machine ask them for its own, and hears of managers that have moved.
+    /// Serves the node port: images for other nodes, managers' new addresses and upgrades.
     async fn serve_nodes(self: &Arc<Self>, stop: CancellationToken) {
         let Some(shelf) = self.config.executor.shelf() else { return };
         let clock = self.config.surroundings.clock.clone();
         let exchange = Exchange::new(shelf, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
         self.config.executor.meet(Arc::new(exchange.clone()));
         let addr = super::addresses::for_nodes(&self.state());
-        exchange.run(&addr, self.hear_of_moves(), self.session.subscribe(), stop).await;
+        let services = self.hear_of_moves().add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)));
+        exchange.run(&addr, services, self.session.subscribe(), stop).await;
     }
 
     async fn work_until(&self, stop: CancellationToken) {

@@ -145,11 +145,13 @@ fn is_worker(caller: &Caller, view: &View) -> bool {
     view.nodes().get(caller.node_id.as_str()).is_some_and(|node| node.role == NodeRole::Worker)
 }
 
-/// Whether a node was demoted, and that is known for sure: another leads, and neither the state nor raft's membership,
-/// of which a member learns before it is committed, has it as a manager.
+/// Whether a node was demoted for certain: another manager leads now, and neither the state nor Raft's membership, which a
+/// member learns before it is committed, has the node as a manager.
+///
+/// Without a live leader this member's state may be stale, and the caller may have been promoted and elected since. Raft requires
+/// accepting a leader outside one's own configuration (Ongaro, Consensus: Bridging Theory and Practice, 4.1).
 fn has_left_raft(caller: &Caller, view: &View, raft: &RaftNode) -> bool {
-    let led_by_another =
-        raft.leadership().borrow().leader.as_ref().is_some_and(|leader| caller.node_id != leader.node_id);
+    let led_by_another = raft.live_leader().is_some_and(|leader| caller.node_id != leader.node_id);
     led_by_another && is_worker(caller, view) && raft.members().iter().all(|member| caller.node_id != member.node_id)
 }
 

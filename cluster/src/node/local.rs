@@ -32,6 +32,7 @@ use crate::api::{
     InfoRequest, InfoResponse, InitRequest, InitResponse, JoinRequest, JoinResponse, LeaveRequest, LeaveResponse,
     LocalState, QuorumRequest, QuorumResponse, UnlockRequest, UnlockResponse,
 };
+use crate::client::TARGET_NODE;
 use crate::error::{Error, kind_of};
 use crate::model::NodeRole;
 use crate::surroundings::Clock;
@@ -311,7 +312,8 @@ impl Entrance {
         let attachment =
             ["/CreateAttachment", "/UpdateAttachment", "/RemoveAttachment"].iter().any(|call| path.ends_with(call));
         let is_control = path.starts_with("/skep.v1.Control/") || path.starts_with("/skep.v1.Images/");
-        if !is_control {
+        let is_upgrade = path.starts_with("/skep.v1.Upgrade/");
+        if !is_control && !is_upgrade {
             return Err(Status::unimplemented(format!("unknown method {path}")));
         }
         let active = match self.service.standing().await {
@@ -320,6 +322,12 @@ impl Entrance {
             Standing::Damaged(reason) => return Err(refused(ErrorKind::Internal, &reason)),
             Standing::Member(active) => active,
         };
+        if is_upgrade {
+            let node =
+                request.headers().get(TARGET_NODE).and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();
+            let answer = active.channel_to_node(&node).await?.oneshot(request).await;
+            return Ok(answer.map_err(|error| Status::unavailable(crate::error::chain(&error)))?.map(Body::new));
+        }
         if has_stand_in(path)
             && let Some(words) = active.why_another_is_asked()
         {

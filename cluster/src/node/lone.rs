@@ -9,13 +9,13 @@ use tower::Service;
 
 use super::NodeError;
 use super::bootstrap;
-use super::manager::{Manager, Parts};
+use super::manager::{Manager, Membership, Parts};
 use super::setup::addresses_of;
 use super::state::{Files, Manager as KnownManager, State};
 use crate::api::{ClusterSpec, InitRequest};
 use crate::ca::{self, Issued, NODE_VALIDITY, NodeKey, Outside, RootKey};
 use crate::executor::Executor;
-use crate::model::{NodeAvailability, NodeDescription};
+use crate::model::{Node, NodeAvailability, NodeDescription};
 use crate::raft::{FileSystem, RaftNode};
 use crate::store::create;
 use crate::surroundings::Surroundings;
@@ -103,6 +103,12 @@ impl Lone {
     /// Its raft member.
     pub(crate) fn raft(&self) -> &Arc<RaftNode> {
         self.0.raft()
+    }
+
+    /// Whether it was removed from Raft while it was away, and has to join as a new member. `node` is the leader's record of it.
+    pub(crate) async fn was_removed(&self, node: &Node) -> bool {
+        self.0.confirm(node.manager_status.as_ref()).await;
+        *self.0.membership().borrow() == Membership::Removed
     }
 
     /// What it answers to whoever has shown this certificate.

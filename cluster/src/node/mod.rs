@@ -171,7 +171,14 @@ impl NodeError {
 /// # Errors
 /// If another agent has the root, or the node's files or the socket cannot be used.
 pub async fn run(config: NodeConfig) -> Result<(), NodeError> {
-    let stop = CancellationToken::new();
+    run_until_signal(config, CancellationToken::new()).await
+}
+
+/// [`run`], ended by `stop` as well as by signals.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_until_signal(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
     let signals = stop.clone();
     #[expect(clippy::disallowed_methods, reason = "aborted below")]
     let watcher = tokio::spawn(async move {

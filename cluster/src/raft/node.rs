@@ -263,6 +263,14 @@ impl RaftNode {
         self.leadership.borrow().leading && !*self.handing_over.borrow()
     }
 
+    /// The leader, if it is this member with a quorum, or has been heard within its lease. [`Leadership::leader`] of a follower
+    /// never expires.
+    pub(crate) fn live_leader(&self) -> Option<Member> {
+        let now = self.leadership.borrow();
+        let is_live = now.leading || self.elections.contact.silence() <= self.settings.timing.lease();
+        now.leader.clone().filter(|_| is_live)
+    }
+
     /// Returns when [`Store::view`] shows everything that was committed before the call, and this member still leads.
     ///
     /// # Errors

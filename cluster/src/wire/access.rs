@@ -52,7 +52,9 @@ pub(crate) fn rule(path: &str) -> Option<(Access, Place, StandIn)> {
         ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, Place::Leader, StandIn::Nobody),
         // By every node, at a port of its own.
         ("Layers", "Fetch") => (Access::Node, Place::Here, StandIn::Nobody),
-        ("Moves", "TellAddress") => (Access::Manager, Place::Here, StandIn::Nobody),
+        ("Moves", "TellAddress") | ("Upgrade", "GetBinary" | "InstallBinary" | "RestartAgent") => {
+            (Access::Manager, Place::Here, StandIn::Nobody)
+        }
         ("RaftMembership", "TakeOver" | "Position" | "Reach") => (Access::Manager, Place::Here, StandIn::Nobody),
         (
             "Control",

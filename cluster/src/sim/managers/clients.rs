@@ -215,6 +215,8 @@ impl From<Status> for Failure {
             ErrorKind::OutOfSequence => Self::Late,
             _ if status.metadata().contains_key(UNTOUCHED_METADATA) => Self::Nothing,
             ErrorKind::NoQuorum | ErrorKind::Unavailable | ErrorKind::Timeout => Self::Anything,
+            // It was demoted, and has not learnt it yet.
+            ErrorKind::NotAManager => Self::Anything,
             _ if status.code() == Code::Cancelled => Self::Anything,
             kind => Self::Wrong(format!("{kind:?}: {}", status.message())),
         }
@@ -301,7 +303,7 @@ impl Client {
     pub(super) async fn look(&self) -> Result<(), String> {
         for service in SERVICES {
             let begun = self.calls().moment();
-            let mut attempts = 0..20;
+            let mut attempts = 0..60;
             let found = loop {
                 if let Some(found) = self.read(service).await? {
                     break found;

@@ -194,6 +194,12 @@ impl Disk {
         self.content().ill = ill;
     }
 
+    /// Deletes all files, as an agent does when its node stops being a manager.
+    pub(crate) fn erase(&self) {
+        let mut content = self.content();
+        (content.names, content.synced_names, content.renamed) = Default::default();
+    }
+
     /// Nothing is wrong with it any more, nor will be.
     pub(crate) fn heal(&self) {
         let mut content = self.content();

@@ -15,7 +15,7 @@ use crate::store::Store;
 impl Swarm {
     /// One that the first of its managers leads.
     pub(super) async fn at_rest() -> Self {
-        let swarm = Self::found(1).await.unwrap();
+        let swarm = Self::found_with(1, 0).await.unwrap();
         swarm.pass(10).await;
         assert!(swarm.manager(0).manager.raft().leads());
         swarm

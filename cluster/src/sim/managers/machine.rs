@@ -14,6 +14,7 @@ use super::clients::value;
 use super::clock::VirtualClock;
 use super::disk::Disk;
 use super::network::{Network, Running};
+use crate::model::{Node, NodeRole};
 use crate::node::{self, Lone, NodeError};
 use crate::raft::RaftError;
 use crate::store::{Store, View};
@@ -25,6 +26,8 @@ use crate::wire::{Caller, Peers};
 pub(super) struct Shared {
     /// Nothing is to go wrong.
     pub(super) calm: watch::Sender<bool>,
+    /// Nodes are promoted and demoted in this run.
+    pub(super) roles_change: watch::Sender<bool>,
     /// The service that each call has written to.
     written: Arc<Mutex<BTreeMap<u64, String>>>,
     /// The first thing that must not be.
@@ -33,7 +36,12 @@ pub(super) struct Shared {
 
 impl Default for Shared {
     fn default() -> Self {
-        Self { calm: watch::Sender::new(true), written: Arc::default(), wrong: Arc::default() }
+        Self {
+            calm: watch::Sender::new(true),
+            roles_change: watch::Sender::new(false),
+            written: Arc::default(),
+            wrong: Arc::default(),
+        }
     }
 }
 
@@ -89,7 +97,18 @@ impl Machine {
         loop {
             match self.start().await {
                 Ok(running) => {
-                    self.watch(&running).await;
+                    // Cancel safe: the manager is stopped below when it has lost its membership.
+                    tokio::select! {
+                        biased;
+                        () = self.watch(&running) => {}
+                        () = self.wait_for_removal(&running) => {
+                            running.manager.stop().await;
+                            running.power.cancel();
+                            self.disk.erase();
+                            tracing::info!(manager = %self.caller.node_id, "is a worker");
+                            while self.record().await.role != NodeRole::Manager {}
+                        }
+                    }
                     tracing::info!(manager = %self.caller.node_id, "has ended");
                 }
                 // What the disk says is no news. Everything else a power cut cannot have done.
@@ -110,6 +129,33 @@ impl Machine {
                 () = pause => {}
             }
             self.clock.sleep(Duration::from_millis(500)).await;
+        }
+    }
+
+    /// This node as the leader has it, after a pause and as soon as a leader is reachable: what an agent's session tells it.
+    async fn record(&self) -> Arc<Node> {
+        loop {
+            self.clock.sleep(Duration::from_millis(500)).await;
+            let Some(leader) = self.network.leader_for(&self.addr()) else { continue };
+            // A leader serves sessions only once it has applied the whole log.
+            let raft = leader.manager.raft();
+            if raft.read_barrier().await.is_ok()
+                && let Some(node) = raft.view().nodes().get(&self.caller.node_id)
+            {
+                return node.clone();
+            }
+        }
+    }
+
+    /// Returns when the node learns that it was demoted, or demoted and promoted again.
+    async fn wait_for_removal(&self, running: &Running) {
+        let mut roles_change = self.shared.roles_change.subscribe();
+        roles_change.wait_for(|change| *change).await.ok();
+        loop {
+            let node = self.record().await;
+            if node.role == NodeRole::Worker || running.manager.was_removed(&node).await {
+                return;
+            }
         }
     }
 

@@ -9,6 +9,7 @@ mod firewalls;
 #[cfg(test)]
 mod ill_leader;
 mod machine;
+mod membership;
 mod network;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -73,7 +74,12 @@ pub fn live(seed: u64) -> Result<Life, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let outcome = runtime.block_on(async {
-        let swarm = Swarm::found(seed).await?;
+        // Every other seed has a spare node, and changes of membership among its faults.
+        let spares = u8::from(seed.is_multiple_of(2));
+        let swarm = Swarm::found_with(seed, spares).await?;
+        if spares > 0 {
+            swarm.begin_with_a_worker().await?;
+        }
         swarm.live().await
     });
     runtime.shutdown_background();
@@ -92,8 +98,8 @@ struct Swarm {
 }
 
 impl Swarm {
-    /// Starts all managers, and waits until they are.
-    async fn found(seed: u64) -> Result<Self, String> {
+    /// Starts three or five managers and `spares` more, and waits until all of them vote.
+    async fn found_with(seed: u64, spares: u8) -> Result<Self, String> {
         let chance = Arc::new(Seeded::new(seed));
         let another = || Arc::new(Seeded::new(chance.number()));
         let clock: Arc<dyn Clock> = Arc::new(VirtualClock::new());
@@ -102,7 +108,7 @@ impl Swarm {
         let files = files.map_err(|error| error.to_string())?;
         let network = Network::new(another(), clock.clone());
         let shared = Shared::default();
-        let count = if chance.number().is_multiple_of(4) { 5 } else { 3 };
+        let count = if chance.number().is_multiple_of(4) { 5 + spares } else { 3 + spares };
         let machines: Vec<Machine> = (1..=count)
             .map(|number| {
                 let caller = Caller {
@@ -163,13 +169,16 @@ impl Swarm {
                     self.shared.check()?;
                     self.fault();
                     faults += 1;
+                    if *self.shared.roles_change.borrow() && self.below(2) == 0 {
+                        self.change_membership().await;
+                    }
                 }
             }
         }
         self.heal();
         judge.look().await?;
         self.wait("all managers have the same state, and every service its task", |all| {
-            all.len() == self.machines.len() && is_settled(all)
+            membership::has_all_managers(all) && is_settled(all)
         })
         .await?;
         judge.look().await?;

@@ -73,6 +73,15 @@ impl Network {
         self.ways().running.get(addr).filter(|running| !running.power.is_cancelled()).cloned()
     }
 
+    /// A manager that leads and can exchange messages with the node at `addr`.
+    pub(super) fn leader_for(&self, addr: &str) -> Option<Running> {
+        let ways = self.ways();
+        let is_cut = |from: &str, to: &str| ways.cut.contains(&(from.to_owned(), to.to_owned()));
+        let reached = ways.running.iter().filter(|(other, _)| !is_cut(addr, other) && !is_cut(other, addr));
+        let leaders = reached.map(|(_, it)| it).filter(|it| !it.power.is_cancelled() && it.manager.raft().leads());
+        leaders.max_by_key(|it| it.manager.raft().leadership().borrow().term).cloned()
+    }
+
     pub(super) fn cut(&self, from: &str, to: &str) {
         self.ways().cut.insert((from.to_owned(), to.to_owned()));
     }

@@ -1,0 +1,61 @@
+//! Calls of the `Upgrade` service of any node, through this manager's agent.
+
+use bytes::Bytes;
+use futures::stream;
+use tonic::transport::Channel;
+use tonic::{Code, Request};
+
+use super::{Client, TARGET_NODE};
+use crate::api::upgrade_client::UpgradeClient;
+use crate::api::{BinaryChunk, BinaryStatus, GetBinaryRequest, RestartAgentRequest};
+use crate::error::Error;
+
+const CHUNK_BYTES: usize = 255 << 10;
+
+impl Client {
+    /// Which binary a node runs and has installed; `None` if its agent has no `Upgrade` service, as in 0.1.0.
+    ///
+    /// # Errors
+    /// The node is unreachable, or refuses.
+    pub async fn binary_status(&self, node_id: &str) -> Result<Option<BinaryStatus>, Error> {
+        match self.upgrade().get_binary(for_node(node_id, GetBinaryRequest {})?).await {
+            Ok(status) => Ok(Some(status.into_inner())),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Err(status) => Err(status.into()),
+        }
+    }
+
+    /// Replaces a node's binary on disk.
+    ///
+    /// # Errors
+    /// The node is unreachable, or refuses. Its binary is unchanged then.
+    pub async fn install_binary(&self, node_id: &str, sha256: &str, binary: Bytes) -> Result<(), Error> {
+        let mut sha256 = sha256.to_owned();
+        let chunks = (0..binary.len()).step_by(CHUNK_BYTES).map(move |start| BinaryChunk {
+            data: binary.slice(start..binary.len().min(start + CHUNK_BYTES)).into(),
+            sha256: std::mem::take(&mut sha256),
+        });
+        self.upgrade().install_binary(for_node(node_id, stream::iter(chunks))?).await?;
+        Ok(())
+    }
+
+    /// Has a node's agent execute the installed binary. Returns before it has done so.
+    ///
+    /// # Errors
+    /// The node is unreachable, or its binary does not run.
+    pub async fn restart_agent(&self, node_id: &str) -> Result<(), Error> {
+        self.upgrade().restart_agent(for_node(node_id, RestartAgentRequest {})?).await?;
+        Ok(())
+    }
+
+    fn upgrade(&self) -> UpgradeClient<Channel> {
+        UpgradeClient::new(self.channel.clone())
+    }
+}
+
+fn for_node<T>(node_id: &str, message: T) -> Result<Request<T>, Error> {
+    let id = node_id.parse().map_err(|_| Error::bad_argument(format!("invalid node id {node_id:?}")))?;
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(TARGET_NODE, id);
+    Ok(request)
+}

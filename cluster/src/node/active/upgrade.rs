@@ -1,0 +1,110 @@
+//! The `Upgrade` service of a node, and the connection over which a manager calls it on another node.
+//!
+//! Invariant: **only a current manager may replace a node's binary**. A manager's certificate is not enough, because it stays valid
+//! for a while after a demotion.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Active;
+use crate::api::upgrade_server::Upgrade;
+use crate::api::{
+    BinaryChunk, BinaryStatus, GetBinaryRequest, InstallBinaryResponse, ManagerPeer, RestartAgentRequest,
+    RestartAgentResponse,
+};
+use crate::error::chain;
+use crate::executor::{ExecutorError, Upgrader};
+use crate::model::{NODE_PORT, NodeRole};
+use crate::store::Store;
+use crate::wire::{self, Caller};
+
+impl Active {
+    /// Connects this manager to the node port of the node with this id.
+    ///
+    /// # Errors
+    /// This node is no manager, there is no such node, or it is unreachable.
+    pub(in crate::node) async fn channel_to_node(&self, id: &str) -> Result<Channel, Status> {
+        let view = self.manager.borrow().as_ref().map(|manager| manager.raft().view());
+        let view = view.ok_or_else(|| Status::unavailable("this node is not a running manager"))?;
+        let node = view.nodes().get(id).ok_or_else(|| Status::not_found(format!("node {id} not found")))?;
+        let ip = node.data_path().and_then(|addr| addr.parse::<IpAddr>().ok());
+        let ip = ip.ok_or_else(|| Status::unavailable(format!("node {id} has not reported an address")))?;
+        let (addr, timing) = (SocketAddr::new(ip, NODE_PORT), self.config.timing);
+        let unreachable = |reason: String| Status::unavailable(format!("cannot connect to {addr}: {reason}"));
+        let connected = self.clock().limit(timing.connect(), wire::channel_to_node(addr, &node.id, &self.tls, timing));
+        connected.await.map_err(|timeout| unreachable(timeout.to_string()))?.map_err(|error| unreachable(chain(&error)))
+    }
+
+    fn upgrader_for<T>(&self, request: &Request<T>) -> Result<Arc<dyn Upgrader>, Status> {
+        let caller = request.extensions().get::<wire::Peer>().and_then(|peer| peer.caller.as_ref());
+        if !is_current_manager(&self.managers.known(), caller) {
+            return Err(Status::permission_denied("this node does not know the caller as a manager"));
+        }
+        self.config.executor.upgrader().ok_or_else(|| Status::unimplemented("this agent cannot be upgraded remotely"))
+    }
+}
+
+#[tonic::async_trait]
+impl Upgrade for Active {
+    async fn get_binary(&self, request: Request<GetBinaryRequest>) -> Result<Response<BinaryStatus>, Status> {
+        let status = self.upgrader_for(&request)?.status().await.map_err(failed)?;
+        Ok(Response::new(BinaryStatus { is_connected: self.session.borrow().is_some(), ..status }))
+    }
+
+    async fn install_binary(
+        &self,
+        request: Request<Streaming<BinaryChunk>>,
+    ) -> Result<Response<InstallBinaryResponse>, Status> {
+        let upgrader = self.upgrader_for(&request)?;
+        let mut chunks = request.into_inner();
+        let first = chunks.message().await?.ok_or_else(|| Status::invalid_argument("the binary is empty"))?;
+        // A broken stream ends early, and so fails the checksum.
+        let rest =
+            stream::unfold(chunks, |mut chunks| async move { Some((chunks.message().await.ok()??.data, chunks)) });
+        let content = stream::iter([first.data]).chain(rest).map(Bytes::from).boxed();
+        upgrader.install(&first.sha256, content).await.map_err(failed)?;
+        tracing::info!(sha256 = first.sha256, "a manager has replaced this node's binary");
+        Ok(Response::new(InstallBinaryResponse {}))
+    }
+
+    async fn restart_agent(
+        &self,
+        request: Request<RestartAgentRequest>,
+    ) -> Result<Response<RestartAgentResponse>, Status> {
+        self.upgrader_for(&request)?.restart().await.map_err(failed)?;
+        tracing::info!("restarting the agent for an upgrade");
+        Ok(Response::new(RestartAgentResponse {}))
+    }
+}
+
+fn is_current_manager(managers: &[ManagerPeer], caller: Option<&Caller>) -> bool {
+    let caller = caller.filter(|caller| caller.role == NodeRole::Manager);
+    caller.is_some_and(|caller| managers.iter().any(|manager| caller.node_id == manager.node_id))
+}
+
+fn failed(error: ExecutorError) -> Status {
+    Status::failed_precondition(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_current_manager_may_replace_the_binary() {
+        let managers = [ManagerPeer { node_id: "m".into(), addr: "10.0.0.1:2377".into() }];
+        let allowed = |id: &str, role| {
+            let caller = Caller { node_id: id.into(), role, cluster_id: "c".into(), addr: None };
+            is_current_manager(&managers, Some(&caller))
+        };
+        assert!(allowed("m", NodeRole::Manager));
+        assert!(!allowed("demoted", NodeRole::Manager));
+        assert!(!allowed("m", NodeRole::Worker));
+        assert!(!is_current_manager(&managers, None));
+    }
+}

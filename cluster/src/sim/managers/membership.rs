@@ -1,0 +1,116 @@
+//! Promotions and demotions, among the other faults.
+
+use std::time::Duration;
+
+use super::Swarm;
+use super::clients::Socket;
+use super::machine::Machine;
+use super::network::Running;
+use crate::api::control_client::ControlClient;
+use crate::api::{GetNodeRequest, NodeRole, UpdateNodeRequest};
+use crate::store::Store;
+
+/// Demotions leave this many managers.
+const MANAGERS_MIN: usize = 3;
+
+impl Swarm {
+    /// Promotes a worker, or demotes a manager. Nothing happens where there is no leader, or it refuses.
+    pub(super) async fn change_membership(&self) {
+        let Some((_, leader)) = self.leader() else { return };
+        let view = leader.manager.raft().view();
+        let is_worker = |machine: &&Machine| {
+            view.nodes().get(&machine.caller.node_id).is_some_and(|node| node.spec.desired_role == NodeRole::Worker)
+        };
+        let (workers, managers): (Vec<&Machine>, Vec<&Machine>) = self.machines.iter().partition(is_worker);
+        let demotes = managers.len() > MANAGERS_MIN && (workers.is_empty() || self.below(2) == 0);
+        let (candidates, role) = if demotes { (managers, NodeRole::Worker) } else { (workers, NodeRole::Manager) };
+        let machine = candidates[self.below(candidates.len())];
+        let accepted = self.set_role(machine, role).await;
+        tracing::info!(node = %machine.caller.node_id, ?role, accepted, "is given another role");
+    }
+
+    /// Asks the leader for a role change, as `node promote` and `node demote` do. Returns whether it was accepted.
+    pub(super) async fn set_role(&self, machine: &Machine, role: NodeRole) -> bool {
+        let Some((at, running)) = self.leader() else { return false };
+        let mut client = ControlClient::new(Socket { running, caller: at.caller.clone() });
+        let id = machine.caller.node_id.to_string();
+        let update = async {
+            let node = client.get_node(GetNodeRequest { r#ref: id.clone() }).await.ok()?.into_inner().node?;
+            let mut spec = node.spec?;
+            spec.set_desired_role(role);
+            client
+                .update_node(UpdateNodeRequest { r#ref: id, version: node.meta?.version, spec: Some(spec) })
+                .await
+                .ok()
+        };
+        matches!(self.clock.limit(Duration::from_secs(2), update).await, Ok(Some(_)))
+    }
+
+    /// Demotes the last node, so that there is one to promote.
+    pub(super) async fn begin_with_a_worker(&self) -> Result<(), String> {
+        self.shared.roles_change.send_replace(true);
+        let last = self.machines.last().ok_or("there are no nodes")?;
+        for _ in 0..20 {
+            if self.set_role(last, NodeRole::Worker).await {
+                break;
+            }
+            self.clock.sleep(Duration::from_secs(1)).await;
+        }
+        self.wait("one node is a worker", |all| all.len() < self.machines.len() && has_all_managers(all)).await
+    }
+
+    fn leader(&self) -> Option<(&Machine, Running)> {
+        let running =
+            self.machines.iter().filter_map(|machine| Some((machine, self.network.running(&machine.addr())?)));
+        running.into_iter().find(|(_, running)| running.manager.raft().leads())
+    }
+}
+
+/// Whether every role change is complete, and exactly the managers run and vote.
+pub(super) fn has_all_managers(running: &[Running]) -> bool {
+    let Some(view) = running.first().map(|first| first.manager.raft().view()) else { return false };
+    let managers = view.nodes().values().filter(|node| node.role == NodeRole::Manager).count();
+    view.nodes().values().all(|node| node.role == node.spec.desired_role)
+        && running.len() == managers
+        && super::voters(running) == managers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_manager_that_missed_a_promotion_follows_the_promoted_leader() {
+        let swarm = Swarm::found_with(1, 1).await.unwrap();
+        swarm.begin_with_a_worker().await.unwrap();
+        let [a, b, c, d] = &swarm.machines[..] else { panic!("this seed has not four nodes") };
+        let isolate = |machine: &Machine| {
+            for other in swarm.machines.iter().filter(|other| other.addr() != machine.addr()) {
+                swarm.network.cut(&machine.addr(), &other.addr());
+                swarm.network.cut(&other.addr(), &machine.addr());
+            }
+        };
+        let runs = |machine: &Machine| swarm.network.running(&machine.addr());
+        let leads = |machine: &Machine| runs(machine).is_some_and(|running| running.manager.raft().leads());
+        let pass = async |seconds| swarm.clock.sleep(Duration::from_secs(seconds)).await;
+
+        isolate(c);
+        assert!(swarm.set_role(d, NodeRole::Manager).await);
+        pass(30).await;
+        assert!(swarm.set_role(a, NodeRole::Worker).await);
+        swarm.wait("a is a worker", |_| runs(a).is_none() && (leads(b) || leads(d))).await.unwrap();
+        for _ in 0..30 {
+            if leads(b) {
+                runs(b).unwrap().manager.raft().hand_over().await.ok();
+            }
+            pass(2).await;
+        }
+        assert!(leads(d));
+
+        swarm.network.heal();
+        swarm.wait("c has caught up", |all| has_all_managers(all) && super::super::is_settled(all)).await.unwrap();
+        isolate(b);
+        pass(30).await;
+        assert!(leads(c) || leads(d), "two managers of three are a quorum");
+    }
+}
