@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 
-use crate::args::{Command, compose, stack};
+use crate::args::{Command, compose, stack, system};
 use crate::{context, defaults};
 
 const HOST: &str = "DOCKER_HOST";
@@ -67,6 +67,7 @@ fn is_skeps_own(command: &Command) -> bool {
         | Command::Migrate(_)
         | Command::Oci(_)
         | Command::Stack(stack::Command::Config(_))
+        | Command::System(system::Command::Install(_) | system::Command::Uninstall(_))
         | Command::Ui(_)
         | Command::Version(_) => true,
         _ => false,

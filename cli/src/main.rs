@@ -2,7 +2,7 @@
 //!
 //! The only crate that prints. Every command's logic is in the libraries; here are flags, words and tables.
 //!
-//! Invariant: nothing comes before [`skep_runtime::dispatch`], which turns this process into a shim or another helper
+//! Invariant: only the panic hook comes before [`skep_runtime::dispatch`], which turns this process into a shim or another helper
 //! while it is single-threaded; and commands that touch this machine only never start an async runtime.
 
 mod args;
@@ -12,7 +12,9 @@ mod defaults;
 mod elsewhere;
 mod failure;
 mod format;
+mod install;
 mod logging;
+mod panic;
 mod parse;
 mod rootless;
 mod terminal;
@@ -21,6 +23,7 @@ mod traces;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    panic::install_hook();
     if let Some(code) = skep_runtime::dispatch() {
         return exit_code(code);
     }

@@ -11,7 +11,7 @@ use skep_runtime::Roots;
 use skep_runtime::rootless::{self, Presence};
 
 use crate::args::container::Command as OfContainer;
-use crate::args::{Command, Global, compose, stack};
+use crate::args::{Command, Global, compose, stack, system};
 use crate::failure;
 
 /// What a command takes of somebody who is not root.
@@ -34,6 +34,8 @@ impl Need {
             | Command::Completion(_)
             | Command::Man(_)
             | Command::Logout(_)
+            // They ask for root themselves, which `--destdir` does not need.
+            | Command::System(system::Command::Install(_) | system::Command::Uninstall(_))
             | Command::Stack(stack::Command::Config(_)) => Self::Nothing,
             Command::Compose(args) if matches!(args.command, compose::Command::Config(_)) => Self::Nothing,
             Command::Login(_) | Command::Search(_) => Self::Place,

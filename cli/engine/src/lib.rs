@@ -39,11 +39,13 @@ pub mod mount;
 pub mod networks;
 pub mod nodes;
 mod ports;
+pub mod release;
 pub mod services;
 pub mod stacks;
 pub mod streams;
 pub mod swarm;
 pub mod time;
+pub mod uninstall;
 pub mod usage;
 pub mod volumes;
 

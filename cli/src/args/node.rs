@@ -9,6 +9,8 @@ use crate::parse::env;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
+    /// Install skep on a host over SSH and join it to the swarm
+    Add(Add),
     /// Demote one or more nodes from manager in the swarm
     Demote(Names),
     /// Get real time events of nodes and the tasks there
@@ -29,6 +31,27 @@ pub(crate) enum Command {
     Top(Top),
     /// Update a node
     Update(Update),
+}
+
+/// `node add`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] ssh://[USER@]HOST[:PORT]")]
+pub(crate) struct Add {
+    /// Address that the new node advertises (format: <ip|interface>[:port])
+    #[arg(long, value_name = "string")]
+    pub advertise_addr: Option<String>,
+    /// Install from the release in this directory, not this binary
+    #[arg(long, value_name = "directory")]
+    pub from: Option<std::path::PathBuf>,
+    /// Role of the node
+    #[arg(long, value_name = "string", default_value = "worker", value_parser = ["worker", "manager"])]
+    pub role: String,
+    /// Option for ssh, as for its -o (e.g. "IdentityFile=~/.ssh/deploy")
+    #[arg(short = 'o', long, value_name = "list")]
+    pub ssh_option: Vec<String>,
+    /// The host; the user is root, or may use sudo without a password
+    #[arg(value_name = "ssh://[USER@]HOST[:PORT]", value_parser = crate::parse::ssh::destination)]
+    pub destination: crate::parse::ssh::Destination,
 }
 
 /// `node events`

@@ -37,6 +37,26 @@ pub(crate) enum Command {
     UnlockKey(UnlockKey),
     /// Update the swarm
     Update(Update),
+    /// Upgrade skep on all nodes, without stopping containers
+    Upgrade(Upgrade),
+}
+
+/// `swarm upgrade`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] --from DIRECTORY")]
+pub(crate) struct Upgrade {
+    /// Verify the release and show the plan; change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Directory with the release's tarballs and SHA256SUMS
+    #[arg(long, value_name = "directory")]
+    pub from: PathBuf,
+    /// Number of workers upgraded at a time; managers are upgraded one by one
+    #[arg(long, value_name = "uint", default_value = "1")]
+    pub parallelism: std::num::NonZeroUsize,
+    /// Time a node may take to receive the binary, and to be Ready again (ns|us|ms|s|m|h)
+    #[arg(long, value_name = "duration", default_value = "5m", value_parser = duration::parse_positive_nanoseconds)]
+    pub timeout: i64,
 }
 
 /// `swarm ca`

@@ -24,8 +24,45 @@ pub(crate) enum Command {
     Halt,
     /// Display system-wide information
     Info(Info),
+    /// Install this binary with its systemd units, and prepare the host
+    Install(Install),
     /// Remove unused data
     Prune(Prune),
+    /// Stop all containers and remove skep from this host
+    Uninstall(Uninstall),
+}
+
+/// `system install`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Install {
+    /// Only write the files, below this directory; leave the running host alone
+    #[arg(long, value_name = "directory")]
+    pub destdir: Option<std::path::PathBuf>,
+    /// Also provide the docker command and /var/run/docker.sock
+    #[arg(long)]
+    pub docker: bool,
+    /// Do not open the swarm's ports in firewalld or ufw, now or at later upgrades
+    #[arg(long, env = "SKEP_NO_FIREWALL", value_parser = clap::builder::FalseyValueParser::new())]
+    pub no_firewall: bool,
+    /// Do not start or restart any service
+    #[arg(long)]
+    pub no_start: bool,
+    /// Where to install (default: where this binary is installed, or /usr/local)
+    #[arg(long, value_name = "directory", value_parser = ["/usr/local", "/usr"])]
+    pub prefix: Option<String>,
+}
+
+/// `system uninstall`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Uninstall {
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    pub force: bool,
+    /// Also leave the swarm and delete all containers, images, volumes and settings
+    #[arg(long)]
+    pub purge: bool,
 }
 
 /// `system check`

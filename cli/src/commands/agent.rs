@@ -9,11 +9,13 @@ use std::ffi::OsStr;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
-use skep_engine::swarm::serve::Serving;
+use anyhow::{Context, Result, anyhow, bail};
+use skep_engine::swarm::serve::{AgentExit, Serving};
 use skep_image::PullOptions;
 
 use crate::args::system::Agent;
@@ -22,9 +24,10 @@ use crate::context::{self, Node};
 /// How often what a burst of tasks took is given back.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// `agent`
-pub(super) fn run(node: &Node, args: &Agent) -> Result<i32> {
+/// `agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
+pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     node.engine().require_root()?;
+    let binary = context::own_program()?;
     // Out of the session of whoever started it: a terminal that closes takes its session with it.
     nix::unistd::setsid().ok();
     if args.exit_when_idle {
@@ -54,8 +57,14 @@ pub(super) fn run(node: &Node, args: &Agent) -> Result<i32> {
             }
         }),
     };
-    context::serve(async { Ok(node.engine().serve_swarm(serving).await?) })?;
-    Ok(0)
+    let exit = context::serve(async { Ok(node.engine().serve_swarm_from(serving, binary.clone()).await?) })?;
+    drop(log);
+    match exit {
+        AgentExit::Stopped => Ok(0),
+        // The process id stays, so this works with and without a service manager.
+        AgentExit::Restart => Err(Command::new(&binary).args(std::env::args_os().skip(1)).exec())
+            .with_context(|| format!("cannot execute the upgraded binary {}", binary.display())),
+    }
 }
 
 /// As sd_notify(3).
@@ -71,7 +80,6 @@ fn say_ready(socket: &OsStr) -> std::io::Result<()> {
 pub(super) fn keep_memory_small(pause: Duration) {
     const FIRST: Duration = Duration::from_secs(3);
     skep_runtime::kernel::share_heaps();
-    skep_runtime::kernel::trim_stack();
     let trim = move || {
         thread::sleep(FIRST);
         loop {

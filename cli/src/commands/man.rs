@@ -1,7 +1,7 @@
 //! `man`: manual pages, made of the tree that the help is made of.
 
 use std::fs::create_dir_all;
-use std::path::Path;
+use std::io;
 
 use anyhow::{Context, Result};
 use clap::Command;
@@ -13,19 +13,31 @@ use crate::args::{system, usage};
 /// `man`
 pub(super) fn run(args: &system::Man) -> Result<i32> {
     let directory = &args.directory;
+    let write = || {
+        create_dir_all(directory)?;
+        pages()?.into_iter().try_for_each(|(name, page)| std::fs::write(directory.join(name), page))
+    };
+    write().with_context(|| format!("cannot write manual pages to {}", directory.display()))?;
+    Ok(0)
+}
+
+/// The file name and the content of every page.
+pub(crate) fn pages() -> io::Result<Vec<(String, Vec<u8>)>> {
     // What it says is in the pages themselves.
     let mut tree = usage::command().mut_subcommand("help", |help| help.hide(true));
     // Gives each command the name of its page: skep-service-create.
     tree.build();
-    let written = create_dir_all(directory).and_then(|()| write(&tree, directory));
-    written.with_context(|| format!("cannot write manual pages to {}", directory.display()))?;
-    Ok(0)
+    let mut pages = Vec::new();
+    render(&tree, &mut pages)?;
+    Ok(pages)
 }
 
-fn write(command: &Command, directory: &Path) -> std::io::Result<()> {
+fn render(command: &Command, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-        write(sub, directory)?;
+        render(sub, pages)?;
     }
-    let page = Man::new(command.clone()).source(format!("skep {VERSION}")).manual("skep");
-    page.generate_to(directory).map(drop)
+    let (page, mut text) = (Man::new(command.clone()).source(format!("skep {VERSION}")).manual("skep"), Vec::new());
+    page.render(&mut text)?;
+    pages.push((page.get_filename(), text));
+    Ok(())
 }

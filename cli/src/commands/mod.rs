@@ -15,7 +15,8 @@ mod events;
 mod image;
 mod info;
 mod inspect;
-mod man;
+mod install;
+pub(crate) mod man;
 mod migrate;
 mod network;
 pub(crate) mod node;
@@ -57,8 +58,8 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     let node = Node::new(&cli.global, level.clone())?;
     let _presence = rootless::enter(&command, node.engine().roots())?;
     if let Command::Agent(agent) = &command {
-        let _last_lines = logging::start_aside(&level, agent.log_file.as_deref(), traces::wanted()?)?;
-        return agent::run(&node, agent);
+        let log = logging::start_aside(&level, agent.log_file.as_deref(), traces::wanted()?)?;
+        return agent::run(&node, agent, log);
     }
     logging::start(&level)?;
     defaults::fill(&mut command)?;
@@ -94,7 +95,7 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
         Command::Version(args) => version::run(&args),
         Command::Completion(args) => completion::run(&args),
         Command::Man(args) => man::run(&args),
-        Command::Agent(args) => agent::run(node, &args),
+        Command::Agent(args) => agent::run(node, &args, ()),
         Command::Api(args) => api::run(node, &args),
         Command::Ui(args) => ui::run(node, &args),
         Command::Dashboard(args) => dashboard::run(node, &args),
@@ -150,6 +151,8 @@ fn of_system(node: &Node, command: system::Command) -> Result<i32> {
         system::Command::Events(args) => events::run(node, &args),
         system::Command::Halt => Ok(node.engine().halt_containers().map(|()| 0)?),
         system::Command::Info(args) => info::run(node, &args),
+        system::Command::Install(args) => install::install(node, &args),
         system::Command::Prune(args) => prune::run(node, &args),
+        system::Command::Uninstall(args) => install::uninstall(node, &args),
     }
 }

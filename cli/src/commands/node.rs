@@ -1,5 +1,7 @@
 //! `skep node …`.
 
+mod add;
+
 use anyhow::Result;
 use serde_json::{Value, json};
 use skep_engine::docker;
@@ -22,6 +24,7 @@ use crate::parse::{env, filter};
 /// Runs one of them.
 pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
+        Command::Add(args) => add::run(node, &args),
         Command::Demote(args) => set_role(node, &args, Role::Worker),
         Command::Events(args) => events::of_nodes(node, &args),
         Command::Inspect(args) => inspect(node, &args),
@@ -50,7 +53,8 @@ fn list(node: &Node, args: &ListFlags) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         Ok((swarm.list_nodes(&request).await?, swarm.info().await?.node_id, swarm.wanted_tls_info().await?))
     })?;
-    let rows = nodes.iter().map(|node| row(node, &own, tls_status(node, &wanted))).collect();
+    let is_default_table = matches!(output::given(args.list.format.as_deref()), None | Some("table"));
+    let rows = nodes.iter().map(|node| row(node, &own, tls_status(node, &wanted), is_default_table)).collect();
     let list = List {
         columns: &[
             ("ID", "IDAndSelf"),
@@ -60,7 +64,7 @@ fn list(node: &Node, args: &ListFlags) -> Result<i32> {
             ("MANAGER STATUS", "ManagerStatus"),
             ("ENGINE VERSION", "EngineVersion"),
         ],
-        more: &[("ID", "ID"), ("TLS STATUS", "TLSStatus"), ("SELF", "Self")],
+        more: &[("ID", "ID"), ("TLS STATUS", "TLSStatus"), ("SELF", "Self"), ("RESTART PENDING", "RestartPending")],
         rows,
     };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
@@ -74,8 +78,9 @@ fn list(node: &Node, args: &ListFlags) -> Result<i32> {
     Ok(0)
 }
 
-fn row(node: &SwarmNode, own: &str, tls_status: &str) -> Value {
+fn row(node: &SwarmNode, own: &str, tls_status: &str, is_default_table: bool) -> Value {
     let is_self = node.id == own;
+    let note = if is_default_table && node.is_restart_pending() { " (restart pending)" } else { "" };
     json!({
         "ID": node.id,
         "IDAndSelf": format!("{} {}", node.id, if is_self { "*" } else { " " }),
@@ -85,7 +90,8 @@ fn row(node: &SwarmNode, own: &str, tls_status: &str) -> Value {
         "Availability": capital(node.spec.availability.as_deref().unwrap_or_default()),
         "ManagerStatus": manager_status(node),
         "TLSStatus": tls_status,
-        "EngineVersion": node.description.engine.engine_version,
+        "EngineVersion": node.description.engine.engine_version.as_ref().map(|version| format!("{version}{note}")),
+        "RestartPending": node.is_restart_pending(),
         "Label": node.spec.labels,
     })
 }

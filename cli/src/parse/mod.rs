@@ -18,3 +18,4 @@ pub(crate) mod network;
 pub(crate) mod options;
 pub(crate) mod placement;
 pub(crate) mod port;
+pub(crate) mod ssh;

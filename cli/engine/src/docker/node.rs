@@ -33,6 +33,11 @@ impl Node {
     pub fn hostname(&self) -> &str {
         self.description.hostname.as_deref().unwrap_or_default()
     }
+
+    /// Whether a new binary is installed there, and the agent still runs the old one.
+    pub fn is_restart_pending(&self) -> bool {
+        self.status.message.as_deref() == Some(skep_cluster::model::Node::RESTART_PENDING)
+    }
 }
 
 /// What is asked of it.

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use skep_cluster::api::{self, ImagePlaces, TellImagesRequest};
-use skep_cluster::executor::{ExecutorError, ImagePeer, ImagePeers, ImageShelf};
+use skep_cluster::executor::{Effort, ExecutorError, ImagePeer, ImagePeers, ImageShelf};
 use skep_image::{
     Digest, Edition, ImageStore, LayerEvent, Neighbour, OwnImage, Platform, Progress, StoreError, own_images, pin,
     shared_blob,
@@ -99,12 +99,18 @@ impl Sharing {
         begun
     }
 
-    /// The nodes to ask for an image before its registry.
-    pub(super) async fn neighbours(&self, image: &Digest, coming: &Arc<Coming>) -> Vec<Arc<dyn Neighbour>> {
+    /// The nodes to ask for an image before its registry, and why others that have it cannot be asked.
+    pub(super) async fn neighbours(
+        &self,
+        image: &Digest,
+        coming: &Arc<Coming>,
+        effort: Effort,
+    ) -> (Vec<Arc<dyn Neighbour>>, Vec<String>) {
         let peers = self.0.peers.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let Some(peers) = peers else { return Vec::new() };
-        let found = peers.seek(&image.to_string()).await.into_iter();
-        found.map(|peer| Arc::new(Peer { peer, coming: Arc::clone(coming) }) as Arc<dyn Neighbour>).collect()
+        let Some(peers) = peers else { return Default::default() };
+        let found = peers.sources(&image.to_string(), effort).await;
+        let neighbour = |peer| Arc::new(Peer { peer, coming: Arc::clone(coming) }) as Arc<dyn Neighbour>;
+        (found.peers.into_iter().map(neighbour).collect(), found.unreachable)
     }
 
     /// The images that are here. This is asked for all the time, and the list is read only when there is another.

@@ -20,6 +20,7 @@ mod pulls;
 mod template;
 mod tunnel;
 mod turns;
+pub(crate) mod upgrade;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -31,7 +32,7 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use skep_cluster::executor::{
-    Configured, Controller, Executor, ExecutorError, ImagePeers, ImageShelf, NodeNetwork, Usage,
+    Configured, Controller, Executor, ExecutorError, ImagePeers, ImageShelf, NodeNetwork, Upgrader, Usage,
 };
 use skep_cluster::model::{
     AssignedNetwork, NetworkId, NetworkReport, NodeDescription, Platform, Resources, Task, TaskId,
@@ -76,6 +77,7 @@ const LACKED_MAX: usize = 32;
 /// One machine.
 pub(crate) struct NodeExecutor {
     machine: Arc<Machine>,
+    upgrader: Option<Arc<dyn Upgrader>>,
 }
 
 /// What all controllers share.
@@ -223,7 +225,12 @@ impl NodeExecutor {
             tried: Arc::default(),
             left: RwLock::default(),
         };
-        Ok(Self { machine: Arc::new(machine) })
+        Ok(Self { machine: Arc::new(machine), upgrader: None })
+    }
+
+    /// Lets managers upgrade the agent's binary.
+    pub(crate) fn with_upgrader(self, upgrader: Option<Arc<dyn Upgrader>>) -> Self {
+        Self { upgrader, ..self }
     }
 
     /// To be notified when single containers have come or gone.
@@ -461,6 +468,10 @@ impl Executor for NodeExecutor {
 
     fn meet(&self, peers: Arc<dyn ImagePeers>) {
         self.machine.pulls.sharing.meet(peers);
+    }
+
+    fn upgrader(&self) -> Option<Arc<dyn Upgrader>> {
+        self.upgrader.clone()
     }
 
     async fn look_up(&self, name: &str) -> Result<Vec<IpAddr>, ExecutorError> {

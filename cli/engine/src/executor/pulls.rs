@@ -15,7 +15,7 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use skep_cluster::executor::ExecutorError;
+use skep_cluster::executor::{Effort, ExecutorError};
 use skep_cluster::traces::{TRACED, traced};
 use skep_common::ErrorKind;
 use skep_image::{Credentials, ImageId, NoProgress, Progress, PullError, PullOptions, Reference, pin};
@@ -241,15 +241,34 @@ impl Pulls {
             options.credentials = credentials.map_err(|error| Refusal::for_good(&error))?;
         }
         // A tag may mean another image at the registry by now: only a digest is asked for elsewhere.
-        let coming = reference.digest().map(|digest| (digest, self.sharing.begin(digest)));
-        let progress: &dyn Progress = match &coming {
-            Some((digest, coming)) => {
-                options.neighbours = self.sharing.neighbours(digest, coming).await;
-                &**coming
+        let Some(digest) = reference.digest() else { return self.pull_with(reference, &options, &NoProgress).await };
+        let coming = self.sharing.begin(digest);
+        let mut unreachable;
+        (options.neighbours, unreachable) = self.sharing.neighbours(digest, &coming, Effort::Quick).await;
+        let mut pulled = self.pull_with(reference, &options, &*coming).await;
+        if pulled.is_err() && !unreachable.is_empty() {
+            // A node that was skipped may have the only copy.
+            (options.neighbours, unreachable) = self.sharing.neighbours(digest, &coming, Effort::LastResort).await;
+            if !options.neighbours.is_empty() {
+                pulled = self.pull_with(reference, &options, &*coming).await;
             }
-            None => &NoProgress,
-        };
-        let pulled = images::pull(&self.runtime, reference, &options, progress).await;
+        }
+        pulled.map_err(|refusal| match unreachable.is_empty() {
+            true => refusal,
+            false => {
+                let reason = format!("cannot get the image: {}; the registry: {refusal}", unreachable.join("; "));
+                Refusal { reason, ..refusal }
+            }
+        })
+    }
+
+    async fn pull_with(
+        &self,
+        reference: &Reference,
+        options: &PullOptions,
+        progress: &dyn Progress,
+    ) -> Result<(), Refusal> {
+        let pulled = images::pull(&self.runtime, reference, options, progress).await;
         if !options.neighbours.is_empty() {
             self.settle_soon();
         }

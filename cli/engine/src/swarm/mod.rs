@@ -16,6 +16,7 @@ pub mod settings;
 pub mod snapshot;
 pub mod start;
 pub mod tokens;
+pub mod upgrade;
 pub mod usage;
 
 use std::collections::BTreeSet;

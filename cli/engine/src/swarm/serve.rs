@@ -4,6 +4,7 @@
 //! Called by the program that is the agent, once in its life. Containers do not depend on it: it may end at any time,
 //! and the next one adopts them.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::executor::NodeExecutor;
 pub use crate::executor::Registries;
+use crate::executor::upgrade::AgentBinary;
 use crate::swarm::log;
 use crate::swarm::metrics::{self, Metrics, MetricsAddress};
 
@@ -50,6 +52,15 @@ pub struct Serving {
     pub started: Box<dyn FnOnce() + Send>,
 }
 
+/// Why the agent has stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentExit {
+    /// It got a signal, left its swarm, or was idle.
+    Stopped,
+    /// A manager has asked for a restart: the caller is to execute the binary again.
+    Restart,
+}
+
 impl Engine {
     /// Is this node's agent until SIGTERM, SIGINT, or, unless it [stays](Serving::stays), until the node has left its swarm.
     /// Starts first, after a reboot, the containers that are to run always.
@@ -59,6 +70,20 @@ impl Engine {
     /// runs, or somebody else has the address for metrics; this machine's containers cannot be read or watched, or the
     /// node's files not be used.
     pub async fn serve_swarm(&self, serving: Serving) -> Result<()> {
+        self.serve(serving, None).await
+    }
+
+    /// As [`Self::serve_swarm`], for an agent that was started from the file `binary`, which `swarm upgrade` may replace.
+    ///
+    /// # Errors
+    /// As [`Self::serve_swarm`].
+    pub async fn serve_swarm_from(&self, serving: Serving, binary: PathBuf) -> Result<AgentExit> {
+        let binary = Arc::new(AgentBinary::new(binary));
+        self.serve(serving, Some(binary.clone())).await?;
+        Ok(if binary.restart.is_cancelled() { AgentExit::Restart } else { AgentExit::Stopped })
+    }
+
+    async fn serve(&self, serving: Serving, binary: Option<Arc<AgentBinary>>) -> Result<()> {
         // Refused now rather than in the log.
         Told::default().change(&serving.advertised)?;
         let (scraped, measures) = match &serving.metrics {
@@ -77,6 +102,8 @@ impl Engine {
         })
         .await?;
         let (pulled, stirred) = (executor.pulled(), executor.stirred());
+        let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
+        let executor = executor.with_upgrader(binary.map(|binary| binary as _));
         let config = NodeConfig {
             root: self.roots().root.clone(),
             run_root: self.roots().run_root.clone(),
@@ -100,7 +127,7 @@ impl Engine {
         if let Some(listener) = scraped {
             beside.spawn(metrics::serve(listener, Metrics { vitals: config.vitals.clone(), measures, pulled }));
         }
-        let ran = node::run(config).await;
+        let ran = node::run_until_signal(config, stop).await;
         beside.shutdown().await;
         Ok(ran?)
     }

@@ -27,19 +27,23 @@ const NAME: &str = "NAME";
 
 /// `completion`
 pub(super) fn run(args: &Completion) -> Result<i32> {
-    let script = match args.shell {
-        Shell::Bash => include_str!("skep.bash").replace(NAME, &args.name),
-        Shell::Fish => include_str!("skep.fish").replace(NAME, &args.name),
-        Shell::Zsh => include_str!("skep.zsh").replace(NAME, &args.name),
+    output::print(&script(args.shell, &args.name))?;
+    Ok(0)
+}
+
+/// The script by which a shell completes the command `name`.
+pub(crate) fn script(shell: Shell, name: &str) -> String {
+    match shell {
+        Shell::Bash => include_str!("skep.bash").replace(NAME, name),
+        Shell::Fish => include_str!("skep.fish").replace(NAME, name),
+        Shell::Zsh => include_str!("skep.zsh").replace(NAME, name),
         // Commands and flags only.
         other => {
             let mut script = Vec::new();
-            clap_complete::generate(other, &mut usage::command(), &args.name, &mut script);
+            clap_complete::generate(other, &mut usage::command(), name, &mut script);
             String::from_utf8_lossy(&script).into_owned()
         }
-    };
-    output::print(&script)?;
-    Ok(0)
+    }
 }
 
 /// The words to be completed, if that is asked for.

@@ -5,6 +5,7 @@ mod lock;
 mod recover;
 mod snapshot;
 mod tokens;
+mod upgrade;
 
 use anyhow::{Result, anyhow};
 use skep_engine::docker::mount::Driver;
@@ -32,6 +33,7 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
         Command::Unlock(_) => lock::unlock(node),
         Command::UnlockKey(args) => lock::unlock_key(node, &args),
         Command::Update(args) => update(node, &args),
+        Command::Upgrade(args) => upgrade::run(node, &args),
     }
 }
 

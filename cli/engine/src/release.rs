@@ -1,0 +1,200 @@
+//! Reads a release directory, as `make dist` writes it: `SHA256SUMS` and a `skep-VERSION-linux-ARCH.tar.gz` for each architecture.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use flate2::read::GzDecoder;
+use skep_image::Digest;
+
+use crate::error::{Error, Result};
+
+const CHECKSUMS: &str = "SHA256SUMS";
+/// Far above the size of a release, and what a damaged archive can make this process allocate.
+pub(crate) const BINARY_BYTES_MAX: u64 = 512 << 20;
+
+/// The tarballs of one version.
+#[derive(Debug, Clone)]
+pub struct Release {
+    directory: PathBuf,
+    version: String,
+    tarballs: Vec<Tarball>,
+}
+
+#[derive(Debug, Clone)]
+struct Tarball {
+    name: String,
+    version: String,
+    architecture: String,
+    sha256: String,
+}
+
+/// A skep binary in memory.
+#[derive(Debug, Clone)]
+pub struct Binary {
+    /// The file.
+    pub content: Bytes,
+    /// Its SHA-256, in hexadecimal.
+    pub sha256: String,
+}
+
+impl Binary {
+    /// Computes the checksum.
+    pub fn new(content: Vec<u8>) -> Self {
+        Self { sha256: Digest::of(&content).hex(), content: content.into() }
+    }
+
+    /// What `uname -m` prints on the hosts that can run it; `None` if it is not an ELF file for one that skep supports.
+    pub fn architecture(&self) -> Option<&'static str> {
+        // e_machine of elf(5).
+        match (self.content.starts_with(b"\x7fELF"), self.content.get(18..20)) {
+            (true, Some([62, 0])) => Some("x86_64"),
+            (true, Some([183, 0])) => Some("aarch64"),
+            _ => None,
+        }
+    }
+}
+
+impl Release {
+    /// Reads the list of checksums.
+    ///
+    /// # Errors
+    /// It is missing, or lists no tarball, or tarballs of several versions.
+    pub fn open(directory: &Path) -> Result<Self> {
+        let path = directory.join(CHECKSUMS);
+        let list = fs::read(&path).map_err(|error| {
+            Error::bad_argument(format!(
+                "cannot read {}: {error}. Name a directory with the tarballs of a release and their {CHECKSUMS}",
+                path.display()
+            ))
+        })?;
+        let list = String::from_utf8_lossy(&list);
+        let tarballs: Vec<Tarball> = list.trim_start_matches('\u{feff}').lines().filter_map(Tarball::parse).collect();
+        let Some(version) = tarballs.first().map(|tarball| tarball.version.clone()) else {
+            return Err(Error::bad_argument(format!("{} lists no skep-VERSION-linux-ARCH.tar.gz", path.display())));
+        };
+        if let Some(other) = tarballs.iter().find(|tarball| tarball.version != version) {
+            return Err(Error::bad_argument(format!(
+                "{} lists versions {version} and {}: use one directory for each release",
+                path.display(),
+                other.version
+            )));
+        }
+        Ok(Self { directory: directory.to_owned(), version, tarballs })
+    }
+
+    /// The version in the names of its files.
+    pub fn version(&self) -> &str {
+        &self.version
+    }
+
+    /// Verifies the tarball for an architecture (`uname -m`), and extracts the binary.
+    ///
+    /// # Errors
+    /// There is no such tarball, its checksum is wrong, or it holds no binary for that architecture.
+    pub fn binary(&self, architecture: &str) -> Result<Binary> {
+        let tarball = self.tarballs.iter().find(|tarball| tarball.architecture == architecture).ok_or_else(|| {
+            Error::not_found(format!(
+                "{} has no tarball for {architecture}: add skep-{}-linux-{architecture}.tar.gz and its line in {CHECKSUMS}",
+                self.directory.display(),
+                self.version
+            ))
+        })?;
+        let path = self.directory.join(&tarball.name);
+        let archive = fs::read(&path).map_err(Error::file("read", &path))?;
+        let actual = Digest::of(&archive).hex();
+        if actual != tarball.sha256 {
+            return Err(Error::bad_argument(format!(
+                "wrong checksum: {} has {actual}, but {CHECKSUMS} lists {}. Download it again",
+                path.display(),
+                tarball.sha256
+            )));
+        }
+        let binary = Binary::new(extract_binary(&archive).map_err(Error::file("extract bin/skep from", &path))?);
+        match binary.architecture() {
+            Some(found) if found == architecture => Ok(binary),
+            found => Err(Error::bad_argument(format!(
+                "wrong architecture: the binary in {} is for {}, not {architecture}",
+                path.display(),
+                found.unwrap_or("an unknown system")
+            ))),
+        }
+    }
+}
+
+impl Tarball {
+    /// A line of sha256sum(1), in text or binary mode; `None` for another file's.
+    fn parse(line: &str) -> Option<Self> {
+        let (sha256, name) = line.trim().split_once(char::is_whitespace)?;
+        let name = name.trim_start().trim_start_matches('*').trim_start_matches("./");
+        let (version, architecture) = name.strip_prefix("skep-")?.strip_suffix(".tar.gz")?.split_once("-linux-")?;
+        (!name.contains('/')).then(|| Self {
+            name: name.to_owned(),
+            version: version.to_owned(),
+            architecture: architecture.to_owned(),
+            sha256: sha256.to_ascii_lowercase(),
+        })
+    }
+}
+
+fn extract_binary(archive: &[u8]) -> io::Result<Vec<u8>> {
+    for entry in tar::Archive::new(GzDecoder::new(archive)).entries()? {
+        let entry = entry?;
+        if entry.header().entry_type().is_file() && entry.path()?.ends_with("bin/skep") {
+            if entry.size() > BINARY_BYTES_MAX {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            let mut content = Vec::new();
+            return entry.take(BINARY_BYTES_MAX).read_to_end(&mut content).map(|_| content);
+        }
+    }
+    Err(io::ErrorKind::NotFound.into())
+}
+
+/// The file whose presence says that a deb or rpm owns the installation below `prefix`.
+pub fn package_marker(prefix: &Path) -> PathBuf {
+    prefix.join("share/skep/packaged")
+}
+
+/// The list of the files that `system install` has put below `prefix`.
+pub fn manifest(prefix: &Path) -> PathBuf {
+    prefix.join("share/skep/installed-files")
+}
+
+/// The prefix of the installation that `binary` belongs to; `None` for a binary that was copied by hand.
+pub fn prefix_of(binary: &Path) -> Option<&Path> {
+    let prefix = binary.parent()?.parent().filter(|_| binary.ends_with("bin/skep"))?;
+    (package_marker(prefix).exists() || manifest(prefix).exists()).then_some(prefix)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn open(list: &[u8]) -> Result<Release> {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join(CHECKSUMS), list).unwrap();
+        Release::open(directory.path())
+    }
+
+    #[test]
+    fn checksum_lists_are_read_as_tools_and_editors_save_them() {
+        let list = "\u{feff}AB12 *skep-1.2.3-linux-x86_64.tar.gz\r\ncd34  ./skep-1.2.3-linux-aarch64.tar.gz\r\nef  install.sh\r\n";
+        let release = open(list.as_bytes()).unwrap();
+        let found: Vec<_> = release.tarballs.iter().map(|it| (it.architecture.as_str(), it.sha256.as_str())).collect();
+        assert_eq!((release.version(), found), ("1.2.3", vec![("x86_64", "ab12"), ("aarch64", "cd34")]));
+        assert!(release.binary("riscv64").unwrap_err().to_string().contains("has no tarball for riscv64"));
+    }
+
+    #[test]
+    fn a_list_without_exactly_one_version_is_refused() {
+        let refusal = |list: &[u8]| open(list).unwrap_err().to_string();
+        assert!(refusal(b"<html>\xff").contains("lists no skep-VERSION"));
+        assert!(refusal(b"ab  skep-1/../../x-linux-x86_64.tar.gz").contains("lists no skep-VERSION"));
+        assert!(
+            refusal(b"ab  skep-1-linux-x86_64.tar.gz\nab  skep-2-linux-x86_64.tar.gz").contains("versions 1 and 2")
+        );
+    }
+}

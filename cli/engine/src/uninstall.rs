@@ -1,0 +1,149 @@
+//! Stops a node for good and deletes its data: the part of `system uninstall` that concerns containers and the swarm.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use skep_common::files::{FileLock, directory_size};
+use skep_runtime::Runtime;
+use skep_runtime::kernel::remove_with_mounts;
+
+use crate::ErrorKind;
+use crate::engine::Engine;
+use crate::error::{Error, Result};
+
+/// How long an agent may take to exit after SIGTERM.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The names of what skep creates in its two roots, up to the first dot.
+const OWN_ENTRIES: [&str; 27] = [
+    "advertised",
+    "agent",
+    "ahead",
+    "boot_id",
+    "build-cache",
+    "builds",
+    "cdi",
+    "containers",
+    "dns",
+    "docker",
+    "docker-sockets",
+    "ended",
+    "events",
+    "filters",
+    "images",
+    "known",
+    "leases",
+    "net",
+    "netns",
+    "networks",
+    "recover",
+    "shims",
+    "swarm",
+    "upgrade",
+    "upgrade-snapshots",
+    "volumes",
+    "waiting",
+];
+
+/// What a purge would delete.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StoredData {
+    /// How many containers.
+    pub containers: usize,
+    /// The name and the bytes on disk of each volume.
+    pub volumes: Vec<(String, u64)>,
+    /// Bytes on disk of all images.
+    pub image_bytes: u64,
+    /// The node's keys and, on a manager, the swarm's state.
+    pub has_swarm: bool,
+}
+
+impl Engine {
+    /// Lists the stored data without starting or repairing anything. `None` if the root does not exist.
+    pub fn stored_data(&self) -> Option<StoredData> {
+        let root = &self.roots().root;
+        let size = |path: &Path| directory_size(path).disk_bytes;
+        let volumes = entries(&root.join("volumes")).into_iter().filter(|path| path.join("_data").exists());
+        root.exists().then(|| StoredData {
+            containers: entries(&root.join("containers")).iter().filter(|it| it.join("config.json").exists()).count(),
+            volumes: volumes.map(|path| (name_of(&path), size(&path))).collect(),
+            image_bytes: size(&root.join("images")),
+            has_swarm: self.is_in_swarm(),
+        })
+    }
+
+    /// The process id of this node's agent, if one is running.
+    pub fn agent_pid(&self) -> Option<i32> {
+        FileLock::holder(&self.agent_lock()).and_then(|pid| i32::try_from(pid).ok())
+    }
+
+    /// Stops the agent and all containers, and removes their links, firewall rules, cgroups and the run root. Stored data stays.
+    ///
+    /// # Errors
+    /// The agent does not exit, or something cannot be removed. Calling it again continues.
+    pub fn shut_down(&self) -> Result<()> {
+        self.require_root()?;
+        let roots = self.roots();
+        if let Some(pid) = self.agent_pid() {
+            kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
+            if matches!(FileLock::existing_within(&self.agent_lock(), AGENT_TIMEOUT), Ok(None)) {
+                let message = format!("the agent (pid {pid}) does not exit: kill it and try again");
+                return Err(Error::new(ErrorKind::Timeout, message));
+            }
+        }
+        if roots.root.join("containers").exists() {
+            Runtime::shut_down(roots.clone())?;
+        }
+        remove_own_entries(&roots.run_root).map(drop)
+    }
+
+    /// Deletes containers, images, volumes, networks and the swarm's state, after [`Self::shut_down`]. Whatever is mounted below
+    /// the root is unmounted, not deleted. Returns the entries that were left because they are not skep's.
+    ///
+    /// # Errors
+    /// Something cannot be removed. Calling it again continues.
+    pub fn delete_stored_data(&self) -> Result<Vec<PathBuf>> {
+        self.require_root()?;
+        remove_own_entries(&self.roots().root)
+    }
+
+    fn agent_lock(&self) -> PathBuf {
+        self.roots().root.join("swarm.lock")
+    }
+}
+
+/// A directory that is not called `skep` may have been given by `--root`, and shared with other data.
+fn remove_own_entries(root: &Path) -> Result<Vec<PathBuf>> {
+    // Mount points are listed by their real paths.
+    let Ok(real) = fs::canonicalize(root) else { return Ok(Vec::new()) };
+    let is_own = |path: &PathBuf| {
+        let name = name_of(path);
+        root.ends_with("skep")
+            || name.trim_start_matches('.').split('.').next().is_some_and(|it| OWN_ENTRIES.contains(&it))
+    };
+    let (own, others): (Vec<PathBuf>, Vec<PathBuf>) = entries(&real).into_iter().partition(is_own);
+    for path in own {
+        // One may be a mount point itself. Failing that, it is not.
+        nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH | nix::mount::MntFlags::UMOUNT_NOFOLLOW).ok();
+        match fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
+            true => remove_with_mounts(&path).map_err(skep_runtime::Error::from)?,
+            false => fs::remove_file(&path).map_err(Error::file("remove", &path))?,
+        }
+    }
+    // It stays if it has other entries, or is a mount point.
+    fs::remove_dir(root).ok();
+    Ok(others)
+}
+
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    let mut paths: Vec<PathBuf> = fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path()).collect();
+    paths.sort();
+    paths
+}
+
+fn name_of(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}

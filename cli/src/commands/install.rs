@@ -1,0 +1,173 @@
+//! `system install` and `system uninstall`: the one implementation behind the packages, install.sh, `node add` and Vagrant.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use skep_common::human::binary_size;
+use skep_engine::VERSION;
+use skep_engine::uninstall::StoredData;
+
+use super::container::prune::confirmed;
+use super::swarm::agent_program;
+use crate::args::system::{Install, Uninstall};
+use crate::context::{self, Node};
+use crate::failure;
+use crate::format::output;
+use crate::install::layout::Layout;
+use crate::install::state::State;
+use crate::install::{SETTINGS, firewall, kernel, migrate, selinux, systemd, warn};
+
+/// `system install`
+pub(super) fn install(node: &Node, args: &Install) -> Result<i32> {
+    let prefix = args.prefix.as_deref().map(Path::new);
+    if let Some(destdir) = &args.destdir {
+        Layout::staged(destdir, prefix).write_files(args.docker)?;
+        return Ok(0);
+    }
+    require_root()?;
+    let layout = Layout::on_host(prefix)?;
+    let mut state = State::open()?;
+    let mut units_moved = false;
+    if layout.is_packaged() {
+        ensure!(
+            fs::canonicalize(context::own_program()?).ok() == fs::canonicalize(layout.binary()).ok(),
+            "a package of skep is installed: upgrade it with apt or dnf, or remove it first"
+        );
+        ensure!(!args.docker, "a package of skep is installed: install the package skep-docker for --docker");
+        units_moved = migrate::remove_local_installation(&layout)?;
+    } else {
+        layout.write_files(args.docker)?;
+    }
+    units_moved |= migrate::remove_old_units()?;
+    state.create_settings()?;
+    state.record.no_firewall |= args.no_firewall;
+    state.save()?;
+    systemd::enable(&mut state, units_moved)?;
+    if !systemd::is_running() {
+        output::line(format!(
+            "Installed skep {VERSION} as {}. systemd is not running, so kernel modules, sysctls, the firewall and \
+             services were left alone: run `skep system install` again once it is.",
+            layout.binary().display()
+        ))?;
+        return Ok(0);
+    }
+    warn("load kernel modules", kernel::load_modules());
+    warn("apply sysctls", kernel::apply_sysctls());
+    warn("update the AppArmor profile", kernel::update_apparmor_profile());
+    warn("label the binary for SELinux", selinux::label(&mut state, &layout.binary()));
+    warn("open the swarm's ports", firewall::open(&mut state));
+    warn("provide /var/run/docker.sock", layout.link_docker_socket());
+    systemd::reload()?;
+    if !args.no_start {
+        start_services(node, &mut state, &layout)?;
+    }
+    output::line(format!("Installed skep {VERSION} as {}.", layout.binary().display()))?;
+    Ok(0)
+}
+
+/// Never restarts `skep.service`, whose stop halts all containers, nor a manager's agent: unattended upgrades could restart all
+/// managers at the same time.
+fn start_services(node: &Node, state: &mut State, layout: &Layout) -> Result<()> {
+    let Some(pid) = node.engine().agent_pid() else { return systemd::start(state) };
+    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    if !systemd::is_agent_active() {
+        output::line(format!(
+            "An agent that systemd did not start is running. Hand over with: kill {pid} && systemctl start skep-agent"
+        ))?;
+    } else if identity(Path::new(&format!("/proc/{pid}/exe"))) == identity(&layout.binary()) {
+        systemd::start(state)?;
+    } else if may_be_manager(node) {
+        output::line(
+            "This node is a manager, and its agent still runs the old version. Restart the managers one at a time: \
+             `systemctl restart skep-agent`, or `skep swarm upgrade`. Containers keep running.",
+        )?;
+    } else {
+        systemd::restart_agent()?;
+    }
+    Ok(())
+}
+
+fn may_be_manager(node: &Node) -> bool {
+    let is_worker = || {
+        let info = context::block_on(async { Ok(node.engine().swarm().await?.info().await?) });
+        info.is_ok_and(|info| info.local_node_state == "active" && !info.control_available)
+    };
+    node.engine().is_in_swarm() && !is_worker()
+}
+
+/// `system uninstall`
+pub(super) fn uninstall(node: &Node, args: &Uninstall) -> Result<i32> {
+    require_root()?;
+    let (engine, layout) = (node.engine(), Layout::on_host(None)?);
+    let data = engine.stored_data();
+    let summary = describe(&engine.roots().root, data.as_ref(), args.purge);
+    if args.force {
+        output::line(&summary)?;
+    } else if !confirmed(&summary)? {
+        bail!("nothing was changed; use --force to skip the confirmation");
+    }
+    let mut state = State::open()?;
+    if args.purge && engine.is_in_swarm() {
+        leave_swarm(node);
+    }
+    systemd::stop_and_disable()?;
+    engine.shut_down()?;
+    firewall::close(&mut state)?;
+    warn("remove the SELinux file context", selinux::unlabel(&mut state));
+    layout.unlink_docker_socket()?;
+    kernel::remove_bridge_settings()?;
+    if args.purge {
+        for left in engine.delete_stored_data()? {
+            eprintln!("WARNING: {} is not skep's, and was not deleted", left.display());
+        }
+        migrate::remove_overrides()?;
+    }
+    state.remove(args.purge)?;
+    if layout.is_packaged() {
+        output::line("skep is stopped. Its program files belong to the package, which apt or dnf removes.")?;
+    } else {
+        migrate::remove_old_units()?;
+        layout.remove_files()?;
+        systemd::forget_units()?;
+        output::line("skep is uninstalled.")?;
+    }
+    Ok(0)
+}
+
+/// Tells the managers, if they can be reached. The node's state is deleted either way.
+fn leave_swarm(node: &Node) {
+    let left = context::block_on(async { Ok(node.engine().swarm_leave(true, &agent_program(node)?).await?) });
+    match left {
+        Ok(warning) => warning.iter().for_each(|warning| eprintln!("WARNING: {warning}")),
+        Err(error) => eprintln!(
+            "WARNING: cannot leave the swarm ({}): remove this node on a manager with `skep node rm --force`",
+            failure::chain(&error)
+        ),
+    }
+}
+
+fn describe(root: &Path, data: Option<&StoredData>, purges: bool) -> String {
+    let size = |bytes: u64| binary_size(bytes as f64);
+    let mut lines = vec![
+        "This stops all containers on this host and removes skep's services, network links and firewall rules."
+            .to_owned(),
+        if purges { "WARNING! It DELETES:" } else { "It keeps:" }.to_owned(),
+        format!("  - the settings in {SETTINGS}"),
+    ];
+    if let Some(data) = data {
+        lines.push(format!("  - the data in {}:", root.display()));
+        lines.push(format!("    - {} containers, and {} of images", data.containers, size(data.image_bytes)));
+        lines.extend(data.volumes.iter().map(|(name, bytes)| format!("    - volume {name} ({})", size(*bytes))));
+        if data.has_swarm {
+            lines
+                .push("    - this node's swarm membership and, on a manager, its copy of the swarm's state".to_owned());
+        }
+    }
+    lines.join("\n")
+}
+
+fn require_root() -> Result<()> {
+    nix::unistd::geteuid().is_root().then_some(()).context("permission denied: this command requires root; use sudo")
+}

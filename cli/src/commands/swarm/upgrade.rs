@@ -1,0 +1,91 @@
+//! `swarm upgrade`: shows the plan, saves a snapshot, and upgrades the nodes in order until one fails.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use futures::future::join_all;
+use skep_common::files::{FileLock, make_directory};
+use skep_engine::release::Release;
+use skep_engine::swarm::upgrade::{Action, Rank, Step};
+use skep_engine::swarm::{Swarm, snapshot};
+
+use crate::args::swarm::Upgrade;
+use crate::context::{self, Node};
+use crate::format::{output, table};
+
+pub(super) fn run(node: &Node, args: &Upgrade) -> Result<i32> {
+    let release = Release::open(&args.from)?;
+    let version = release.version();
+    context::block_on(async {
+        let swarm = node.engine().swarm().await?;
+        let lock = FileLock::attempt(&node.engine().roots().run_root.join("upgrade.lock"))?;
+        let _lock = lock.context("another `skep swarm upgrade` is running on this node")?;
+        let plan = swarm.plan_upgrade(&release).await?;
+        print_plan(&plan, version)?;
+        let due: Vec<&Step> =
+            plan.iter().filter(|step| matches!(step.action, Action::Install(_) | Action::Restart(_))).collect();
+        if !args.dry_run && !due.is_empty() {
+            save_snapshot(node, &swarm).await?;
+            upgrade(&swarm, &due, args, version).await?;
+        }
+        let skipped = plan.iter().filter(|step| matches!(step.action, Action::Skip(_)));
+        let skipped: Vec<&str> = skipped.map(|step| step.hostname.as_str()).collect();
+        if !skipped.is_empty() {
+            bail!("cannot upgrade {}: the plan above gives the reason and the remedy", skipped.join(", "));
+        }
+        if !args.dry_run {
+            output::line(format!("All {} nodes run skep {version}.", plan.len()))?;
+        }
+        Ok(0)
+    })
+}
+
+fn print_plan(plan: &[Step], version: &str) -> Result<()> {
+    let row = |step: &Step| {
+        let role = match step.rank {
+            Rank::Worker => "worker",
+            Rank::Follower => "manager",
+            Rank::Leader => "leader",
+        };
+        let action = match &step.action {
+            Action::None => "up to date".to_owned(),
+            Action::Install(_) => format!("install {version}, restart the agent"),
+            Action::Restart(_) => format!("restart the agent into {version}"),
+            Action::Skip(reason) => format!("skip: {reason}"),
+        };
+        vec![step.hostname.clone(), role.to_owned(), step.version.clone(), action]
+    };
+    let header = ["HOSTNAME", "ROLE", "VERSION", "ACTION"].map(str::to_owned).to_vec();
+    output::print(&table::aligned(&std::iter::once(header).chain(plan.iter().map(row)).collect::<Vec<_>>()))
+}
+
+/// Each run has a file of its own: only the first is certain to be readable by the old version.
+async fn save_snapshot(node: &Node, swarm: &Swarm) -> Result<()> {
+    let directory = node.engine().roots().root.join("upgrade-snapshots");
+    let path = directory.join(jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string());
+    let save = async {
+        make_directory(&directory)?;
+        anyhow::Ok(swarm.save_snapshot(&path, &snapshot::key_path(&path)).await?)
+    };
+    save.await.context("cannot save a snapshot of the swarm; no node was changed")?;
+    output::line(format!("Saved a snapshot of the swarm: {}", path.display()))
+}
+
+async fn upgrade(swarm: &Swarm, due: &[&Step], args: &Upgrade, version: &str) -> Result<()> {
+    let limit = Duration::from_nanos(args.timeout.unsigned_abs());
+    let (workers, managers) = due.split_at(due.partition_point(|step| step.rank == Rank::Worker));
+    for batch in workers.chunks(args.parallelism.get()).chain(managers.chunks(1)) {
+        let outcomes = join_all(batch.iter().map(|step| swarm.upgrade_node(step, limit))).await;
+        let mut failures = Vec::new();
+        for (step, outcome) in batch.iter().zip(outcomes) {
+            match outcome {
+                Ok(()) => output::line(format!("{}: runs {version}", step.hostname))?,
+                Err(error) => failures.push(format!("{}: {}", step.hostname, crate::failure::chain(&error.into()))),
+            }
+        }
+        if !failures.is_empty() {
+            bail!("the upgrade stopped at {}. Fix the cause and run it again", failures.join("; "));
+        }
+    }
+    Ok(())
+}

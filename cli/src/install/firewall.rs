@@ -1,0 +1,88 @@
+//! Opens the swarm's ports in firewalld or ufw, and closes them again.
+//!
+//! Nothing else is needed: published ports are translated before the firewall sees them, and skep lets its bridges through and
+//! masquerades by itself. The firewall is never reloaded, which would drop the runtime rules of other programs.
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use super::state::State;
+use super::tool::Tool;
+use crate::format::output;
+
+/// The managers' API, the node port (images and upgrades), and VXLAN.
+const PORTS: [&str; 3] = ["2377/tcp", "7946/tcp", "4789/udp"];
+
+/// An open port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "firewall")]
+pub(crate) enum Rule {
+    Firewalld { zone: String, port: String },
+    Ufw { port: String },
+}
+
+/// Does nothing where no firewall is active; a later installation then looks again.
+pub(crate) fn open(state: &mut State) -> Result<()> {
+    if state.record.no_firewall || state.record.firewall_opened {
+        return Ok(());
+    }
+    let (name, missing): (String, Vec<Rule>) = if let Some(firewalld) = running_firewalld() {
+        let zone = firewalld.run(&["--get-default-zone"])?;
+        let open = firewalld.run(&["--permanent", "--zone", &zone, "--list-ports"])?;
+        let missing = PORTS.into_iter().filter(|port| !open.split_whitespace().any(|known| known == *port));
+        let rules = missing.map(|port| Rule::Firewalld { zone: zone.clone(), port: port.to_owned() }).collect();
+        (format!("firewalld's zone {zone}"), rules)
+    } else if let Some(status) = Tool::find("ufw").map(|ufw| ufw.run(&["status"])).transpose()?
+        && status.starts_with("Status: active")
+    {
+        // Any rule for the port is the operator's decision, also one that denies it or limits its sources.
+        let missing = PORTS.into_iter().filter(|port| !status.split_whitespace().any(|known| known == *port));
+        ("ufw".to_owned(), missing.map(|port| Rule::Ufw { port: port.to_owned() }).collect())
+    } else {
+        return Ok(());
+    };
+    let new: Vec<Rule> = missing.into_iter().filter(|rule| !state.record.firewall_rules.contains(rule)).collect();
+    state.record.firewall_rules.extend(new);
+    state.save()?;
+    for rule in &state.record.firewall_rules {
+        let (Rule::Firewalld { port, .. } | Rule::Ufw { port }) = rule;
+        match rule {
+            Rule::Firewalld { zone, .. } => change_firewalld(zone, &format!("--add-port={port}"))?,
+            Rule::Ufw { .. } => drop(Tool::require("ufw")?.run(&["allow", port, "comment", "skep"])?),
+        }
+        output::line(format!("Opened {port} in {name}."))?;
+    }
+    state.record.firewall_opened = true;
+    state.save()
+}
+
+/// Removes the rules that [`open`] has added, unless their firewall was uninstalled.
+pub(crate) fn close(state: &mut State) -> Result<()> {
+    while let Some(rule) = state.record.firewall_rules.pop() {
+        match rule {
+            Rule::Firewalld { zone, port } => {
+                let remove = format!("--remove-port={port}");
+                if running_firewalld().is_some() {
+                    change_firewalld(&zone, &remove)?;
+                } else if let Some(offline) = Tool::find("firewall-offline-cmd") {
+                    offline.run(&["--zone", &zone, &remove])?;
+                }
+            }
+            Rule::Ufw { port } => drop(Tool::find("ufw").map(|ufw| ufw.run(&["delete", "allow", &port])).transpose()?),
+        }
+        state.record.firewall_opened = false;
+        state.save()?;
+    }
+    Ok(())
+}
+
+fn running_firewalld() -> Option<Tool> {
+    Tool::find("firewall-cmd").filter(|firewalld| firewalld.succeeds(&["--state"]))
+}
+
+/// In the running and in the permanent configuration.
+fn change_firewalld(zone: &str, change: &str) -> Result<()> {
+    let firewalld = Tool::require("firewall-cmd")?;
+    firewalld.run(&["--permanent", "--zone", zone, change])?;
+    firewalld.run(&["--zone", zone, change]).map(drop)
+}

@@ -1,0 +1,63 @@
+//! Applies kernel settings now that systemd otherwise applies at boot: modules and sysctls. Also updates the AppArmor profile.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use skep_common::files::{self, Durability};
+use skep_runtime::kernel::apparmor;
+
+use super::tool::Tool;
+
+pub(super) const MODULES: &str = include_str!("data/modules.conf");
+pub(super) const SYSCTLS: &str = include_str!("data/sysctl.conf");
+const BRIDGE_SYSCTLS: &str = include_str!("data/bridge-sysctl.conf");
+/// For kernels before 5.3 only. The module is loaded at boot so that its sysctls exist when they are applied.
+const BRIDGE_FILES: [(&str, &str); 2] =
+    [("/etc/modules-load.d/skep-bridge.conf", "br_netfilter\n"), ("/etc/sysctl.d/90-skep-bridge.conf", BRIDGE_SYSCTLS)];
+
+pub(crate) fn load_modules() -> Result<()> {
+    let modprobe = Tool::require("modprobe")?;
+    let modules = settings(MODULES).chain(has_global_br_netfilter().then_some("br_netfilter"));
+    let missing: Vec<&str> = modules.filter(|module| !modprobe.succeeds(&["--use-blacklist", module])).collect();
+    ensure!(missing.is_empty(), "{}. `skep info` shows what this kernel lacks", missing.join(", "));
+    Ok(())
+}
+
+/// Sets only skep's keys, to the values that all of sysctl.d gives them, so the operator's overrides hold.
+pub(crate) fn apply_sysctls() -> Result<()> {
+    let mut lines: Vec<&str> = settings(SYSCTLS).collect();
+    if has_global_br_netfilter() {
+        for (path, content) in BRIDGE_FILES.into_iter().filter(|(path, _)| !Path::new(path).exists()) {
+            files::replace(Path::new(path), content.as_bytes(), 0o644, Durability::Durable)?;
+        }
+        lines.extend(settings(BRIDGE_SYSCTLS));
+    }
+    let keys: Vec<String> =
+        lines.iter().filter_map(|line| line.split(' ').next()).map(|key| format!("--prefix={key}")).collect();
+    Tool::require("systemd-sysctl")?.run(&keys.iter().map(String::as_str).collect::<Vec<_>>()).map(drop)
+}
+
+pub(crate) fn remove_bridge_settings() -> Result<()> {
+    Ok(BRIDGE_FILES.into_iter().try_for_each(|(path, _)| files::remove_replaced(Path::new(path)))?)
+}
+
+/// A profile that an earlier version has loaded would stay until the next boot. One that the operator maintains is left alone.
+pub(crate) fn update_apparmor_profile() -> Result<()> {
+    let is_operators =
+        ["docker", apparmor::DEFAULT].iter().any(|name| Path::new("/etc/apparmor.d").join(name).exists());
+    if apparmor::is_enabled() && !is_operators {
+        apparmor::load_default()?;
+    }
+    Ok(())
+}
+
+fn settings(file: &str) -> impl Iterator<Item = &str> {
+    file.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+fn has_global_br_netfilter() -> bool {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let version: Vec<u32> = release.split('.').take(2).map_while(|part| part.parse().ok()).collect();
+    !version.is_empty() && version < vec![5, 3]
+}

@@ -1,0 +1,235 @@
+//! The files of an installation: which they are, and writing and removing them.
+//!
+//! A manifest below the prefix lists them, so that an upgrade removes those of the previous version. It is extended before a file is
+//! written, and each file is replaced by a rename.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use clap_complete::Shell;
+use skep_common::files::{self, Durability};
+use skep_engine::release;
+
+use super::{kernel, systemd};
+use crate::commands::{completion, man};
+use crate::context;
+
+pub(super) const LOCAL_PREFIX: &str = "/usr/local";
+const PACKAGE_PREFIX: &str = "/usr";
+const BINARY: &str = "bin/skep";
+const DOCUMENTS: &str = "share/doc/skep";
+const DOCKER_TMPFILES: &str = "lib/tmpfiles.d/skep-docker.conf";
+const DOCKER_SOCKET: &str = "/run/docker.sock";
+const API_SOCKET: &str = "/run/skep/docker.sock";
+
+/// Where skep is installed.
+pub(crate) struct Layout {
+    /// `/`, or `--destdir`.
+    root: PathBuf,
+    prefix: PathBuf,
+}
+
+enum Entry {
+    File(Vec<u8>),
+    Link(&'static str),
+}
+
+impl Layout {
+    pub(crate) fn staged(destdir: &Path, prefix: Option<&Path>) -> Self {
+        Self { root: destdir.to_owned(), prefix: prefix.unwrap_or(Path::new(LOCAL_PREFIX)).to_owned() }
+    }
+
+    /// The package's if one is installed; else at `prefix`, or where this binary is installed.
+    pub(crate) fn on_host(prefix: Option<&Path>) -> Result<Self> {
+        let (own, packaged) = (context::own_program()?, Path::new(PACKAGE_PREFIX));
+        let current = release::prefix_of(&own).filter(|current| *current == packaged);
+        let prefix = release::package_marker(packaged).exists().then_some(packaged).or(prefix).or(current);
+        Ok(Self::staged(Path::new("/"), prefix))
+    }
+
+    pub(crate) fn is_packaged(&self) -> bool {
+        self.on_disk(&release::package_marker(&self.prefix)).exists()
+    }
+
+    /// The binary's path on the installed host.
+    pub(crate) fn binary(&self) -> PathBuf {
+        self.prefix.join(BINARY)
+    }
+
+    fn on_disk(&self, path: &Path) -> PathBuf {
+        self.root.join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    fn has_docker(&self) -> bool {
+        self.on_disk(&self.prefix.join(DOCKER_TMPFILES)).exists()
+    }
+
+    /// Writes all files. `docker` adds Docker's names, which later installations keep.
+    pub(crate) fn write_files(&self, docker: bool) -> Result<()> {
+        let (entries, before) = (self.entries(docker || self.has_docker())?, self.read_manifest()?);
+        for (path, entry) in &entries {
+            let found = self.on_disk(path);
+            if let Entry::Link(target) = entry
+                && fs::symlink_metadata(&found).is_ok()
+                && !fs::read_link(&found).is_ok_and(|old| old == Path::new(target))
+            {
+                bail!("{} exists and is not skep's: remove it, or the package that owns it, first", found.display());
+            }
+        }
+        // A binary without documents beside it keeps those that are installed.
+        let kept = before.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
+        let now: BTreeSet<PathBuf> = entries.keys().chain(kept).cloned().chain([self.binary()]).collect();
+        self.write_manifest(&(&before | &now))?;
+        // The largest file first: on a full disk nothing else changes.
+        self.write(
+            &self.binary(),
+            &fs::read("/proc/self/exe").context("cannot read this binary")?,
+            0o755,
+            Durability::Durable,
+        )?;
+        for (path, entry) in &entries {
+            match entry {
+                Entry::File(content) => self.write(path, content, 0o644, Durability::Volatile)?,
+                Entry::Link(target) => self.link(path, target)?,
+            }
+        }
+        // One sync for some hundred small files.
+        let prefix = fs::File::open(self.on_disk(&self.prefix));
+        prefix
+            .and_then(|prefix| Ok(rustix::fs::syncfs(prefix)?))
+            .context("cannot write the installed files to the disk")?;
+        before.difference(&now).try_for_each(|path| self.remove(path))?;
+        self.write_manifest(&now)
+    }
+
+    /// Removes the files that the manifest lists. The binary is last, so that an interrupted removal can be run again.
+    pub(crate) fn remove_files(&self) -> Result<()> {
+        self.remove_files_except(None)
+    }
+
+    pub(super) fn remove_files_except(&self, kept: Option<&Path>) -> Result<()> {
+        let (listed, binary) = (self.read_manifest()?, self.binary());
+        if listed.is_empty() {
+            return Ok(());
+        }
+        let others = listed.iter().filter(|path| **path != binary && Some(path.as_path()) != kept);
+        others.chain([&binary, &release::manifest(&self.prefix)]).try_for_each(|path| self.remove(path))
+    }
+
+    /// Creates now what tmpfiles.d creates at each boot, if Docker's names are installed.
+    pub(crate) fn link_docker_socket(&self) -> Result<()> {
+        if !self.has_docker() || is_docker_socket_ours() {
+            return Ok(());
+        }
+        symlink(API_SOCKET, DOCKER_SOCKET).with_context(|| {
+            format!("stop the daemon that owns {DOCKER_SOCKET}, remove that file, and run `skep system install`")
+        })
+    }
+
+    pub(crate) fn unlink_docker_socket(&self) -> Result<()> {
+        Ok(if is_docker_socket_ours() { files::remove_file(Path::new(DOCKER_SOCKET)) } else { Ok(()) }?)
+    }
+
+    /// Everything but the binary, by its path on the installed host.
+    fn entries(&self, docker: bool) -> Result<BTreeMap<PathBuf, Entry>> {
+        let mut entries = BTreeMap::new();
+        let mut file =
+            |path: &str, content: &[u8]| entries.insert(self.prefix.join(path), Entry::File(content.to_vec()));
+        for (name, unit) in systemd::UNITS {
+            let unit = unit.replace("@BINARY@", &self.binary().to_string_lossy());
+            file(&format!("lib/systemd/system/{name}"), unit.as_bytes());
+        }
+        file("lib/systemd/network/00-skep.network", include_bytes!("data/skep.network"));
+        file("lib/modules-load.d/skep.conf", kernel::MODULES.as_bytes());
+        file("lib/sysctl.d/90-skep.conf", kernel::SYSCTLS.as_bytes());
+        for name in ["skep"].into_iter().chain(docker.then_some("docker")) {
+            let script = |shell| completion::script(shell, name);
+            file(&format!("share/bash-completion/completions/{name}"), script(Shell::Bash).as_bytes());
+            file(&format!("share/zsh/site-functions/_{name}"), script(Shell::Zsh).as_bytes());
+            file(&format!("share/fish/vendor_completions.d/{name}.fish"), script(Shell::Fish).as_bytes());
+        }
+        for (name, page) in man::pages()? {
+            file(&format!("share/man/man1/{name}"), &page);
+        }
+        for (name, content) in bundled_documents()? {
+            file(&format!("{DOCUMENTS}/{name}"), &content);
+        }
+        if docker {
+            file(DOCKER_TMPFILES, include_bytes!("data/docker-tmpfiles.conf"));
+            entries.insert(self.prefix.join("bin/docker"), Entry::Link("skep"));
+        }
+        // There, sudo's secure_path lacks /usr/local/bin.
+        if self.prefix == Path::new(LOCAL_PREFIX) && self.on_disk(Path::new("/etc/redhat-release")).exists() {
+            entries.insert("/usr/bin/skep".into(), Entry::Link("../local/bin/skep"));
+        }
+        Ok(entries)
+    }
+
+    /// A file with this content stays, so that a repeated installation asks for no restart.
+    fn write(&self, path: &Path, content: &[u8], mode: u32, durability: Durability) -> Result<()> {
+        let path = self.on_disk(path);
+        if fs::read(&path).is_ok_and(|old| old == content) {
+            return Ok(());
+        }
+        make_parent(&path)?;
+        Ok(files::replace(&path, content, mode, durability)?)
+    }
+
+    fn link(&self, path: &Path, target: &str) -> Result<()> {
+        let path = self.on_disk(path);
+        make_parent(&path)?;
+        match symlink(target, &path) {
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
+            linked => linked.with_context(|| format!("cannot create {}", path.display())),
+        }
+    }
+
+    /// Also removes the directories that this leaves empty, except for the standard ones.
+    fn remove(&self, path: &Path) -> Result<()> {
+        files::remove_replaced(&self.on_disk(path))?;
+        let is_standard =
+            |directory: &Path| ["bin", "lib", "share", "share/man"].iter().any(|it| self.prefix.join(it) == directory);
+        let parents = path.ancestors().skip(1).take_while(|it| it.starts_with(&self.prefix) && !is_standard(it));
+        parents.map(|directory| fs::remove_dir(self.on_disk(directory))).find(Result::is_err);
+        Ok(())
+    }
+
+    fn read_manifest(&self) -> Result<BTreeSet<PathBuf>> {
+        let path = self.on_disk(&release::manifest(&self.prefix));
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            read => read.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        let listed: BTreeSet<PathBuf> = text.lines().map(PathBuf::from).collect();
+        match listed
+            .iter()
+            .find(|it| !it.starts_with("/usr") || it.components().any(|part| part == Component::ParentDir))
+        {
+            Some(wrong) => bail!("{} is damaged: it lists {wrong:?}. Delete it and install again", path.display()),
+            None => Ok(listed),
+        }
+    }
+
+    fn write_manifest(&self, listed: &BTreeSet<PathBuf>) -> Result<()> {
+        let text: String = listed.iter().map(|path| format!("{}\n", path.display())).collect();
+        self.write(&release::manifest(&self.prefix), text.as_bytes(), 0o644, Durability::Durable)
+    }
+}
+
+fn make_parent(path: &Path) -> Result<()> {
+    Ok(path.parent().map_or(Ok(()), files::make_directory_for_all)?)
+}
+
+fn is_docker_socket_ours() -> bool {
+    fs::read_link(DOCKER_SOCKET).is_ok_and(|target| target == Path::new(API_SOCKET))
+}
+
+/// The licence texts of the unpacked tarball, or of the installation, that this binary is part of.
+fn bundled_documents() -> Result<Vec<(String, Vec<u8>)>> {
+    let directory = context::own_program()?.with_file_name("..").join(DOCUMENTS);
+    let read = |name: &str| Some((name.to_owned(), fs::read(directory.join(name)).ok()?));
+    Ok(["LICENSE", "THIRD-PARTY-NOTICES"].into_iter().filter_map(read).collect())
+}

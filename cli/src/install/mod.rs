@@ -1,0 +1,25 @@
+//! The steps of `system install` and `system uninstall`, a module for each part of the host.
+//!
+//! Invariants:
+//! - Every step can be repeated, also after a kill. What will have to be undone is recorded in [`state`] before it is done.
+//! - Files below the prefix are skep's and are overwritten. Files in /etc are the operator's: systemd lets them override skep's.
+//! - A setting that was made once, such as an enabled unit or an open port, is not made again: the operator may have reverted it.
+
+pub(crate) mod firewall;
+pub(crate) mod kernel;
+pub(crate) mod layout;
+pub(crate) mod migrate;
+pub(crate) mod selinux;
+pub(crate) mod state;
+pub(crate) mod systemd;
+mod tool;
+
+/// The directory of the operator's settings and of the record of the installation.
+pub(crate) const SETTINGS: &str = "/etc/skep";
+
+/// Reports a step without which skep still works in part, so that it does not fail a package's installation.
+pub(crate) fn warn(action: &str, outcome: anyhow::Result<()>) {
+    if let Err(error) = outcome {
+        eprintln!("WARNING: cannot {action}: {}", crate::failure::chain(&error));
+    }
+}

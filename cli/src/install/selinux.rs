@@ -1,0 +1,46 @@
+//! Gives the binary the SELinux type of container runtimes, without which skep labels no container.
+//!
+//! The type comes from container-selinux. skep ships no policy module, which could clash with that package's.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+use super::state::State;
+use super::tool::Tool;
+
+const TYPE: &str = "container_runtime_exec_t";
+const REMEDY: &str = "containers will not be confined by SELinux. Install container-selinux and \
+                      policycoreutils-python-utils, then run `skep system install` and restart skep-agent";
+
+pub(crate) fn label(state: &mut State, binary: &Path) -> Result<()> {
+    if !Path::new("/sys/fs/selinux/enforce").exists() {
+        return Ok(());
+    }
+    let binary = binary.to_string_lossy();
+    let added = add_file_context(state, &binary).context(REMEDY);
+    // At every installation, because an upgrade brings a new file.
+    Tool::require("restorecon").context(REMEDY)?.run(&[&binary])?;
+    added
+}
+
+fn add_file_context(state: &mut State, binary: &str) -> Result<()> {
+    if state.record.selinux_binary.as_deref() == Some(binary) {
+        return Ok(());
+    }
+    unlabel(state)?;
+    let semanage = Tool::require("semanage")?;
+    // `--add` fails where the context exists, as after an interrupted installation.
+    if let Err(error) = semanage.run(&["fcontext", "--add", "--type", TYPE, binary]) {
+        semanage.run(&["fcontext", "--modify", "--type", TYPE, binary]).map_err(|_| error)?;
+    }
+    state.record.selinux_binary = Some(binary.to_owned());
+    state.save()
+}
+
+pub(crate) fn unlabel(state: &mut State) -> Result<()> {
+    let Some(binary) = state.record.selinux_binary.take() else { return Ok(()) };
+    let deleted = Tool::require("semanage").and_then(|semanage| semanage.run(&["fcontext", "--delete", &binary]));
+    state.save()?;
+    deleted.map(drop)
+}

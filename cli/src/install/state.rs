@@ -1,0 +1,75 @@
+//! /etc/skep: the operator's settings, and the record of what the installation has changed on the host.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use skep_common::files::{self, Durability};
+
+use super::SETTINGS;
+use super::firewall::Rule;
+
+/// The record, locked against other installations for as long as this value lives.
+pub(crate) struct State {
+    pub record: Record,
+    _lock: File,
+}
+
+/// installed.json.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    /// The units were enabled once.
+    pub units_enabled: bool,
+    /// The units were started once.
+    pub units_started: bool,
+    /// `--no-firewall` was given once.
+    pub no_firewall: bool,
+    /// The swarm's ports were opened once.
+    pub firewall_opened: bool,
+    /// The rules that the firewall did not have before.
+    pub firewall_rules: Vec<Rule>,
+    /// The binary for which an SELinux file context was added.
+    pub selinux_binary: Option<String>,
+}
+
+impl State {
+    pub(crate) fn open() -> Result<Self> {
+        files::make_directory_for_all(Path::new(SETTINGS))?;
+        let lock = File::open(SETTINGS).and_then(|directory| directory.lock().map(|()| directory));
+        let lock = lock.with_context(|| format!("cannot lock {SETTINGS}"))?;
+        let record = files::load(&record_path());
+        let record = record.with_context(|| format!("repair or delete {}", record_path().display()))?;
+        Ok(Self { record: record.unwrap_or_default(), _lock: lock })
+    }
+
+    pub(crate) fn save(&self) -> Result<()> {
+        Ok(files::store(&record_path(), &self.record, Durability::Durable)?)
+    }
+
+    /// Writes the template of skep.env, unless there is such a file.
+    pub(crate) fn create_settings(&self) -> Result<()> {
+        let path = Path::new(SETTINGS).join("skep.env");
+        if fs::symlink_metadata(&path).is_err() {
+            // A proxy's address may hold a password.
+            files::replace(&path, include_bytes!("data/skep.env"), 0o600, Durability::Durable)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the record, and with `purge` the operator's settings.
+    pub(crate) fn remove(self, purge: bool) -> Result<()> {
+        if purge {
+            return Ok(files::remove_tree(Path::new(SETTINGS))?);
+        }
+        files::remove_replaced(&record_path())?;
+        // It stays if it has settings.
+        fs::remove_dir(SETTINGS).ok();
+        Ok(())
+    }
+}
+
+fn record_path() -> PathBuf {
+    Path::new(SETTINGS).join("installed.json")
+}

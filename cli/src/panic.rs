@@ -1,0 +1,17 @@
+//! The panic hook: prints the message and a backtrace, then aborts.
+//!
+//! Nobody sets `RUST_BACKTRACE` for an agent or a shim before it crashes, so the backtrace is printed regardless. It has function
+//! names and lines where the symbol file of the release is installed, and addresses for `addr2line` otherwise.
+
+use std::backtrace::Backtrace;
+use std::io::{self, Write};
+
+/// Installs the hook. It aborts in every profile, so that the tests see what users see.
+pub(crate) fn install_hook() {
+    std::panic::set_hook(Box::new(|info| {
+        let (version, backtrace) = (skep_engine::VERSION, Backtrace::force_capture());
+        writeln!(io::stderr(), "skep {version} {info}\nstack backtrace:\n{backtrace:#}").ok();
+        #[expect(clippy::disallowed_methods, reason = "state may be inconsistent; every process recovers from a kill")]
+        std::process::abort();
+    }));
+}

@@ -1,0 +1,54 @@
+//! Parses `ssh://[USER@]HOST[:PORT]`.
+
+/// Where `ssh` connects to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Destination {
+    pub user: Option<String>,
+    /// A name, an alias of the user's ssh configuration, or an address without brackets.
+    pub host: String,
+    pub port: Option<u16>,
+}
+
+/// Neither the user nor the host can be taken for an option of `ssh`, or for shell syntax in a `ProxyCommand`.
+pub(crate) fn destination(text: &str) -> Result<Destination, String> {
+    let invalid = || "expected ssh://[USER@]HOST[:PORT]".to_owned();
+    let rest = text.strip_prefix("ssh://").ok_or_else(invalid)?.trim_end_matches('/');
+    let (user, address) = rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));
+    let (host, port) = match address.strip_prefix('[') {
+        Some(bracketed) => match bracketed.split_once(']').ok_or_else(invalid)? {
+            (host, "") => (host, None),
+            (host, port) => (host, Some(port.strip_prefix(':').ok_or_else(invalid)?)),
+        },
+        None => address.split_once(':').map_or((address, None), |(host, port)| (host, Some(port))),
+    };
+    let is_plain = |name: &str, more: &str| {
+        let is_allowed =
+            |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter) || more.contains(letter);
+        !name.is_empty() && !name.starts_with('-') && name.chars().all(is_allowed)
+    };
+    if !is_plain(host, ":%") || user.is_some_and(|user| !is_plain(user, "@")) {
+        return Err(invalid());
+    }
+    let port = port.map(|port| port.parse().ok().filter(|port| *port != 0).ok_or_else(invalid)).transpose()?;
+    Ok(Destination { user: user.map(str::to_owned), host: host.to_owned(), port })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn destinations_are_parsed_and_options_in_disguise_are_refused() {
+        let of = |user: Option<&str>, host: &str, port| {
+            Ok(Destination { user: user.map(Into::into), host: host.into(), port })
+        };
+        assert_eq!(destination("ssh://web-1"), of(None, "web-1", None));
+        assert_eq!(destination("ssh://ops@corp@10.0.0.2:2222/"), of(Some("ops@corp"), "10.0.0.2", Some(2222)));
+        assert_eq!(destination("ssh://root@[fd00::2]:22"), of(Some("root"), "fd00::2", Some(22)));
+        for wrong in
+            ["host", "ssh://", "ssh://-oX", "ssh://-l@h", "ssh://h;x", "ssh://u:pw@h", "ssh://h:0", "ssh://h/x"]
+        {
+            assert!(destination(wrong).is_err(), "{wrong}");
+        }
+    }
+}
