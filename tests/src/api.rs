@@ -2,7 +2,6 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, Write};
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -78,22 +77,22 @@ impl Api {
         command
     }
 
-    /// Docker's clients that this machine has.
+    /// Debian's docker CLI and, in `make test-all`, the current one.
     #[must_use]
     pub fn clients() -> Vec<PathBuf> {
-        [PathBuf::from(DEBIANS)].into_iter().chain(newest("docker")).collect()
+        [PathBuf::from(DEBIANS)].into_iter().chain(is_test_all().then(|| newest("docker"))).collect()
     }
 
-    /// Docker's newest client, with the plugin by which it speaks to BuildKit, where `make deps` could have both.
+    /// The current docker CLI, with the plugin by which it speaks to BuildKit.
     ///
     /// # Errors
     /// It cannot be given the plugin.
-    pub fn builder(&self) -> Result<Option<PathBuf>> {
-        let (Some(docker), Some(buildx)) = (newest("docker"), newest("docker-buildx")) else { return Ok(None) };
+    pub fn builder(&self) -> Result<PathBuf> {
+        let (docker, buildx) = (newest("docker"), newest("docker-buildx"));
         let plugins = self.home.join(".docker/cli-plugins");
         fs::create_dir_all(&plugins)?;
         symlink(buildx, plugins.join("docker-buildx"))?;
-        Ok(Some(docker))
+        Ok(docker)
     }
 
     /// Runs docker's client with `arguments` to its end.
@@ -147,29 +146,26 @@ pub fn finish(command: &mut Command) -> Finished {
 pub fn client(path: &str) -> Result<PathBuf> {
     let found = crate::skep::target().join("clients").join(path);
     if !found.exists() {
-        bail!("{} is missing: run `make deps`", found.display());
+        bail!("{} is missing: `make test-all` installs it", found.display());
     }
     // Not the file that it may be a link to: a virtual environment is found by its own name.
     Ok(std::path::absolute(found)?)
 }
 
-/// A program of conda-forge's. Only where there is no micromamba, by which `make deps` has it, tests go without.
+/// Whether this is `make test-all`, in which tests of Docker's clients use the current versions as well as Debian's.
+#[must_use]
+pub fn is_test_all() -> bool {
+    std::env::var_os("SKEP_TEST_ALL").is_some()
+}
+
+/// The current version of a client, from conda-forge.
 ///
 /// # Panics
-/// When it is missing all the same.
+/// When it is missing.
 #[must_use]
 #[track_caller]
-pub fn newest(name: &str) -> Option<PathBuf> {
-    let missing = match client(&format!("conda/bin/{name}")) {
-        Ok(found) => return Some(found),
-        Err(missing) => missing,
-    };
-    let places = std::env::var_os("PATH").unwrap_or_default();
-    let is_left_out = !std::env::split_paths(&places).any(|place| place.join("micromamba").is_file());
-    assert!(is_left_out, "{missing:#}");
-    // What `eprintln!` says is shown of tests that fail only.
-    writeln!(io::stderr(), "without micromamba, nothing is tested of the newest {name}").ok();
-    None
+pub fn newest(name: &str) -> PathBuf {
+    client(&format!("conda/bin/{name}")).unwrap_or_else(|missing| panic!("{missing:#}"))
 }
 
 /// A file of `tests/clients`.

@@ -81,6 +81,8 @@ pub struct Node {
     pub registries: PathBuf,
     /// What else is in the environment of its commands.
     pub environment: Vec<(String, String)>,
+    /// The mount namespace of its commands, if it is not the tests'.
+    pub mounts: Option<PathBuf>,
     binary: PathBuf,
     switch: Namespace,
 }
@@ -182,6 +184,7 @@ impl Lab {
             root: directory.join("root"),
             run_root,
             switch: self.switch.clone(),
+            mounts: None,
             binary: binary.to_owned(),
             name,
             address,
@@ -356,6 +359,7 @@ impl Node {
         command
             .arg(format!("--net={}", self.namespace.net.display()))
             .arg(format!("--uts={}", self.namespace.uts.display()))
+            .args(self.mounts.iter().map(|mounts| format!("--mount={}", mounts.display())))
             .arg(&self.binary)
             .args(arguments)
             .env_clear()

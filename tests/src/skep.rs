@@ -24,7 +24,7 @@ pub fn binary() -> Result<PathBuf> {
         bail!("SKEP_BIN is {}, which is not the absolute path of a file", path.display());
     }
     let target = target();
-    let newest = ["release", "debug"]
+    let newest = ["quick", "release", "debug"]
         .iter()
         .flat_map(|profile| {
             [target.join("x86_64-unknown-linux-gnu").join(profile).join("skep"), target.join(profile).join("skep")]

@@ -11,6 +11,9 @@ use sha2::{Digest, Sha256};
 
 use self::layer::Layer;
 
+/// That of the decoy in an index, then this machine's.
+const ARCHITECTURES: [&str; 2] = if cfg!(target_arch = "aarch64") { ["amd64", "arm64"] } else { ["arm64", "amd64"] };
+
 /// How an image is written down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
@@ -78,11 +81,11 @@ impl Image {
                 fields.insert("Cmd".to_owned(), json!(["/made-for-another-processor"]));
             }
             let first = layers.get(..1).unwrap_or_default();
-            image.add_manifest(docker, "arm64", first, &decoy)?;
-            image.add_manifest(docker, "amd64", layers, config)?;
+            image.add_manifest(docker, ARCHITECTURES[0], first, &decoy)?;
+            image.add_manifest(docker, ARCHITECTURES[1], layers, config)?;
             image.add_index(docker)?;
         } else {
-            image.add_manifest(docker, "amd64", layers, config)?;
+            image.add_manifest(docker, ARCHITECTURES[1], layers, config)?;
         }
         Ok(image)
     }
@@ -144,7 +147,7 @@ impl Image {
         let entries: Vec<Value> = self
             .manifests
             .iter()
-            .zip(["arm64", "amd64"])
+            .zip(ARCHITECTURES)
             .map(|(manifest, architecture)| {
                 let mut entry = descriptor(manifest.media_type, &manifest.blob);
                 if let Some(fields) = entry.as_object_mut() {

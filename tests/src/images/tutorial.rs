@@ -194,7 +194,8 @@ fn parents(layer: &mut LayerBuilder, made: &mut BTreeSet<String>, path: &str) ->
 /// When the program is missing or one of its libraries is.
 pub fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
     // Asking the loader itself rather than ldd: that is a script, and needs a shell that may not be there.
-    let loader = "/lib64/ld-linux-x86-64.so.2";
+    let loader =
+        if cfg!(target_arch = "aarch64") { "/lib/ld-linux-aarch64.so.1" } else { "/lib64/ld-linux-x86-64.so.2" };
     if !program.exists() {
         bail!("{} is missing: run `make deps`", program.display());
     }

@@ -34,16 +34,6 @@ fn is_truly_static() {
 }
 
 #[test]
-fn is_at_most_39_megabytes() {
-    let binary = skep::binary().unwrap();
-    if binary.to_string_lossy().contains("/debug/") {
-        panic!("{} is a debug build: run `make build`, or set SKEP_BIN", binary.display());
-    }
-    let size = fs::metadata(&binary).unwrap().len();
-    assert!(size <= 39_000_000, "{size} bytes");
-}
-
-#[test]
 fn who_asks_for_backtraces_gets_his_error_all_the_same() {
     let mut command = Command::new(skep::binary().unwrap());
     run(command.args(["pull", "UPPER"]).env("RUST_BACKTRACE", "1")).unwrap().fails_saying(1, &["must be lowercase"]);

@@ -96,80 +96,88 @@ fn ask_for_files(request: &mut [u8]) {
     }
 }
 
-#[test]
-fn buildkit_builds_for_a_node() {
-    let builder = Builder::start();
-    let dockerfile = "FROM busybox:1.28.3 AS base\nARG WORD\n\
+/// Only in `make test-all`.
+mod extended {
+    use super::*;
+
+    #[test]
+    fn buildkit_builds_for_a_node() {
+        let builder = Builder::start();
+        let dockerfile = "FROM busybox:1.28.3 AS base\nARG WORD\n\
         RUN --mount=type=secret,id=TOKEN echo \"$WORD, $(cat /run/secrets/TOKEN)\" | tee /word\n\
         FROM scratch AS files\nCOPY --from=base /word /\nCOPY . /sent/\nFROM base\nRUN echo on the way && exit 3\n";
-    let files = [("Dockerfile", dockerfile), (".dockerignore", "*.log\n!b.log\n"), ("a.log", ""), ("b.log", "b")];
-    let context = builder.context("context", &files);
-    let out = builder.lab.directory().join("out");
-    let words = ["--target=files", "--build-arg=WORD=a word", "--secret=id=TOKEN", "-o", out.to_str().unwrap()];
-    let said = builder.build(&words, &context);
-    assert!(said.stderr.contains(" a word, a token\n") && said.stderr.contains("] COPY . /sent/\n"), "{said}");
-    said.ok();
-    assert_eq!(fs::read_to_string(out.join("word")).unwrap(), "a word, a token\n");
-    assert!(out.join("sent/b.log").exists() && !out.join("sent/a.log").exists());
-    let again = builder.build(&["--target=files", "--build-arg=WORD=a word", "--secret=id=TOKEN", "-o", "-"], &context);
-    assert!(again.stderr.contains(" CACHED\n"), "{again}");
-    let details = builder.lab.directory().join("details.json");
-    let other = builder.lab.directory().join("other");
-    let more = ["--metadata-file", details.to_str().unwrap(), "-o", other.to_str().unwrap()];
-    let words = [words.as_slice(), &more].concat();
-    let raw = run(builder.command(&words, &context).env("BUILDKIT_PROGRESS", "rawjson")).unwrap();
-    let told = raw.stderr.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    assert!(
-        told.flat_map(|told| told["vertexes"].as_array().cloned().unwrap_or_default())
-            .any(|step| step["cached"] == true)
-    );
-    assert!(serde_json::from_slice::<Value>(&fs::read(&details).unwrap()).unwrap().is_object());
+        let files = [("Dockerfile", dockerfile), (".dockerignore", "*.log\n!b.log\n"), ("a.log", ""), ("b.log", "b")];
+        let context = builder.context("context", &files);
+        let out = builder.lab.directory().join("out");
+        let words = ["--target=files", "--build-arg=WORD=a word", "--secret=id=TOKEN", "-o", out.to_str().unwrap()];
+        let said = builder.build(&words, &context);
+        assert!(said.stderr.contains(" a word, a token\n") && said.stderr.contains("] COPY . /sent/\n"), "{said}");
+        said.ok();
+        assert_eq!(fs::read_to_string(out.join("word")).unwrap(), "a word, a token\n");
+        assert!(out.join("sent/b.log").exists() && !out.join("sent/a.log").exists());
+        let again =
+            builder.build(&["--target=files", "--build-arg=WORD=a word", "--secret=id=TOKEN", "-o", "-"], &context);
+        assert!(again.stderr.contains(" CACHED\n"), "{again}");
+        let details = builder.lab.directory().join("details.json");
+        let other = builder.lab.directory().join("other");
+        let more = ["--metadata-file", details.to_str().unwrap(), "-o", other.to_str().unwrap()];
+        let words = [words.as_slice(), &more].concat();
+        let raw = run(builder.command(&words, &context).env("BUILDKIT_PROGRESS", "rawjson")).unwrap();
+        let told = raw.stderr.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        assert!(
+            told.flat_map(|told| told["vertexes"].as_array().cloned().unwrap_or_default())
+                .any(|step| step["cached"] == true)
+        );
+        assert!(serde_json::from_slice::<Value>(&fs::read(&details).unwrap()).unwrap().is_object());
 
-    let said = builder.build(&["-q"], &context);
-    said.fails_saying(1, &[" > [stage-2 1/1] RUN echo on the way", " on the way\n------", "exit code: 3"]);
-    let dockerfile = "FROM busybox:1.28.3\nRUN tail=un && echo beg$tail && sleep 1000\n";
-    let forever = builder.context("forever", &[("Dockerfile", dockerfile)]);
-    let mut terminal = Terminal::start(&builder.command(&[], &forever), 30, 100).unwrap();
-    terminal.expect(" begun").unwrap();
-    terminal.send("\x03").unwrap();
-    assert_eq!(terminal.finish().unwrap(), 130);
-    assert!(terminal.screen().contains("the build was canceled"), "{}", terminal.screen());
+        let said = builder.build(&["-q"], &context);
+        said.fails_saying(1, &[" > [stage-2 1/1] RUN echo on the way", " on the way\n------", "exit code: 3"]);
+        let dockerfile = "FROM busybox:1.28.3\nRUN tail=un && echo beg$tail && sleep 1000\n";
+        let forever = builder.context("forever", &[("Dockerfile", dockerfile)]);
+        let mut terminal = Terminal::start(&builder.command(&[], &forever), 30, 100).unwrap();
+        terminal.expect(" begun").unwrap();
+        terminal.send("\x03").unwrap();
+        assert_eq!(terminal.finish().unwrap(), 130);
+        assert!(terminal.screen().contains("the build was canceled"), "{}", terminal.screen());
 
-    let node = builder.lab.node(1);
-    let nobody = node.command(&["build", context.to_str().unwrap()]).env("BUILDKIT_HOST", "unix:///nowhere").output();
-    assert!(String::from_utf8(nobody.unwrap().stderr).unwrap().contains("cannot reach BuildKit at unix:///nowhere"));
-}
+        let node = builder.lab.node(1);
+        let nobody =
+            node.command(&["build", context.to_str().unwrap()]).env("BUILDKIT_HOST", "unix:///nowhere").output();
+        assert!(
+            String::from_utf8(nobody.unwrap().stderr).unwrap().contains("cannot reach BuildKit at unix:///nowhere")
+        );
+    }
 
-#[test]
-fn an_image_that_buildkit_has_built_is_run_here() {
-    let builder = Builder::start();
-    let node = builder.lab.node(1);
-    // The files that this build makes are those of an archive of an image.
-    let context =
-        builder.context("image", &[("Dockerfile", "FROM scratch\nCOPY . /\n"), (".dockerignore", "Dockerfile\n.*")]);
-    let archive = builder.lab.directory().join("image.tar");
-    node.skep(&["pull", "-q", "busybox:1.28.3"]).ok();
-    node.skep(&["save", "-o", archive.to_str().unwrap(), "busybox:1.28.3"]).ok();
-    node.skep(&["rmi", "busybox:1.28.3"]).ok();
-    tar::Archive::new(File::open(&archive).unwrap()).unpack(&context).unwrap();
-    let id = context.join(".id");
-    let said = builder.build(&["-t", "busybox:1.28.3", "--iidfile", id.to_str().unwrap()], &context).ok();
-    assert!(said.ends_with("Successfully tagged busybox:1.28.3"), "{said}");
-    let id = fs::read_to_string(&id).unwrap();
-    let is_run = || {
-        assert_eq!(node.skep(&["images", "-q", "--no-trunc"]).ok(), id);
-        assert_eq!(node.skep(&["run", "--rm", "busybox:1.28.3", "cat", "/etc/busybox-tag"]).ok(), "1.28.3");
+    #[test]
+    fn an_image_that_buildkit_has_built_is_run_here() {
+        let builder = Builder::start();
+        let node = builder.lab.node(1);
+        // The files that this build makes are those of an archive of an image.
+        let context = builder
+            .context("image", &[("Dockerfile", "FROM scratch\nCOPY . /\n"), (".dockerignore", "Dockerfile\n.*")]);
+        let archive = builder.lab.directory().join("image.tar");
+        node.skep(&["pull", "-q", "busybox:1.28.3"]).ok();
+        node.skep(&["save", "-o", archive.to_str().unwrap(), "busybox:1.28.3"]).ok();
         node.skep(&["rmi", "busybox:1.28.3"]).ok();
-    };
-    is_run();
+        tar::Archive::new(File::open(&archive).unwrap()).unpack(&context).unwrap();
+        let id = context.join(".id");
+        let said = builder.build(&["-t", "busybox:1.28.3", "--iidfile", id.to_str().unwrap()], &context).ok();
+        assert!(said.ends_with("Successfully tagged busybox:1.28.3"), "{said}");
+        let id = fs::read_to_string(&id).unwrap();
+        let is_run = || {
+            assert_eq!(node.skep(&["images", "-q", "--no-trunc"]).ok(), id);
+            assert_eq!(node.skep(&["run", "--rm", "busybox:1.28.3", "cat", "/etc/busybox-tag"]).ok(), "1.28.3");
+            node.skep(&["rmi", "busybox:1.28.3"]).ok();
+        };
+        is_run();
 
-    // Docker's clients ask the node's API for the same, and for an image that their daemon keeps.
-    let api = Api::serve_with(node, "builds", &[], &[("BUILDKIT_HOST", &builder.address)]).unwrap();
-    let address = bridge(&builder.lab.directory().join("api"), &api.socket);
-    let mut build = builder.command(&["-t", "busybox:1.28.3", "-o", "type=moby"], &context);
-    run(build.env("BUILDKIT_HOST", address)).unwrap().ok();
-    is_run();
-    if let Some(docker) = api.builder().unwrap() {
+        // Docker's clients ask the node's API for the same, and for an image that their daemon keeps.
+        let api = Api::serve_with(node, "builds", &[], &[("BUILDKIT_HOST", &builder.address)]).unwrap();
+        let address = bridge(&builder.lab.directory().join("api"), &api.socket);
+        let mut build = builder.command(&["-t", "busybox:1.28.3", "-o", "type=moby"], &context);
+        run(build.env("BUILDKIT_HOST", address)).unwrap().ok();
+        is_run();
+        let docker = api.builder().unwrap();
         for choice in [None, Some(("DOCKER_BUILDKIT", "1"))] {
             let mut build = api.command(&docker);
             build.args(["build", "-q", "-t", "busybox:1.28.3"]).arg(&context).envs(choice);

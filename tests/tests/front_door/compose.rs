@@ -17,11 +17,13 @@ struct Compose<'a> {
     program: &'a Path,
 }
 
-/// Does the same with each Compose that this machine has.
+/// Does the same with Debian's Compose and, in `make test-all`, the current one.
 fn each_compose(name: &str, work: impl Fn(&Compose<'_>)) {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), name).unwrap();
-    for program in [PathBuf::from(DEBIANS)].into_iter().chain(newest("docker-compose")) {
+    for program in
+        [PathBuf::from(DEBIANS)].into_iter().chain(skep_tests::api::is_test_all().then(|| newest("docker-compose")))
+    {
         work(&Compose { lab: &lab, api: &api, program: &program });
     }
 }

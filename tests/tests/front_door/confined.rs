@@ -33,3 +33,34 @@ fn programs_are_confined_where_the_kernel_can() {
     let words = if enabled { "is not loaded" } else { "AppArmor is not enabled on this machine" };
     one.skep(&unknown).fails_saying(125, &["nobodys", words]);
 }
+
+#[test]
+fn an_explicit_seccomp_profile_applies_to_privileged_containers() {
+    let lab = Lab::new(1).unwrap();
+    let (node, profile) = (lab.node(1), lab.directory().join("profile.json"));
+    let rule = r#"{"names": ["chown", "fchownat", "lchown"], "action": "SCMP_ACT_ERRNO"}"#;
+    fs::write(&profile, format!(r#"{{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{rule}]}}"#)).unwrap();
+    let option = format!("seccomp={}", profile.display());
+    node.skep(&["run", "--rm", "--privileged", "busybox", "chown", "1", "/tmp"]).ok();
+    node.skep(&["run", "--rm", "--privileged", "--security-opt", &option, "busybox", "chown", "1", "/tmp"])
+        .fails_saying(1, &["not permitted"]);
+    node.skep(&["run", "-d", "--name", "app", "--security-opt", &option, "busybox", "sleep", "1000"]).ok();
+    node.skep(&["exec", "--privileged", "app", "chown", "1", "/tmp"]).fails_saying(1, &["not permitted"]);
+}
+
+#[test]
+fn the_default_profiles_refuse_af_alg() {
+    const LIBRARIES: &str = "/host/lib/x86_64-linux-gnu";
+    let lab = Lab::new(1).unwrap();
+    let loader = format!("{LIBRARIES}/ld-linux-x86-64.so.2");
+    let errno = |flags: &[&str], family: &str| {
+        let script = format!("print socket(S, {family}, 0) ? 0 : $! + 0");
+        let perl = ["busybox", &loader, "--library-path", LIBRARIES, "/host/bin/perl", "-e", &script];
+        lab.node(1).skep(&[&["run", "--rm", "-v", "/usr:/host:ro"], flags, &perl].concat()).ok()
+    };
+    let (alg, eperm, eacces) = ("38, 5", "1", "13");
+    assert_eq!(errno(&[], alg), eperm);
+    assert_eq!([errno(&[], "1, 1"), errno(&[], "2, 1")], ["0", "0"]);
+    let has_apparmor = lab.node(1).skep(&["info", "-f", "{{.SecurityOptions}}"]).ok().contains("name=apparmor");
+    assert_eq!(errno(&["--security-opt", "seccomp=unconfined"], alg) == eacces, has_apparmor);
+}

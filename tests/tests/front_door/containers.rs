@@ -781,3 +781,21 @@ fn forced_removals_at_the_same_time_agree() {
         });
     }
 }
+
+#[test]
+fn restart_keeps_a_container_with_rm_and_its_anonymous_volumes() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["run", "-d", "--rm", "--name", "app", "-v", "/data", "busybox", "sleep", "1000"]).ok();
+    node.skep(&["exec", "app", "sh", "-c", "echo volume >/data/file; echo layer >/file"]).ok();
+    std::thread::scope(|scope| {
+        let restarts = scope.spawn(|| (0..3).for_each(|_| drop(node.skep(&["restart", "-t", "0", "app"]).ok())));
+        // Every command removes the stopped containers with --rm that it finds.
+        while !restarts.is_finished() {
+            node.skep(&["ps", "-a"]).ok();
+        }
+    });
+    assert_eq!(node.skep(&["exec", "app", "cat", "/data/file", "/file"]).ok(), "volume\nlayer");
+    node.skep(&["stop", "-t", "0", "app"]).ok();
+    assert_eq!([node.skep(&["ps", "-aq"]).ok(), node.skep(&["volume", "ls", "-q"]).ok()], ["", ""]);
+}

@@ -106,14 +106,19 @@ fn whoever_has_the_socket_changes_the_swarm_where_that_was_asked_for() {
     serving.stop();
 }
 
-#[test]
-fn a_browser_follows_and_changes_the_swarm() {
-    let lab = with_web();
-    let node = lab.node(1);
-    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
-    let mut command = node.namespace.command();
-    command.arg("node").arg(script("dashboard.js")).arg(address);
-    command.env("NODE_PATH", client("node/node_modules").unwrap()).env("HOME", &node.home);
-    assert!(finish(&mut command).ok().ends_with("ok"));
-    serving.stop();
+/// Only in `make test-all`.
+mod extended {
+    use super::*;
+
+    #[test]
+    fn a_browser_follows_and_changes_the_swarm() {
+        let lab = with_web();
+        let node = lab.node(1);
+        let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
+        let mut command = node.namespace.command();
+        command.arg("node").arg(script("dashboard.js")).arg(address);
+        command.env("NODE_PATH", client("node/node_modules").unwrap()).env("HOME", &node.home);
+        assert!(finish(&mut command).ok().ends_with("ok"));
+        serving.stop();
+    }
 }

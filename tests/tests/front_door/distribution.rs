@@ -163,3 +163,22 @@ fn an_image_that_is_given_by_its_id_runs_where_it_is_and_is_asked_of_no_registry
         });
     }
 }
+
+#[test]
+fn the_only_source_of_an_image_is_named_while_unreachable_and_used_once_it_is_back() {
+    let lab = Lab::new(2).unwrap();
+    let (one, two) = (lab.node(1), lab.node(2));
+    swarm::form(&lab, 1);
+    make(one, "mini:1");
+    let reject =
+        "table inet test { chain input { type filter hook input priority 0; tcp dport 7946 reject with tcp reset; }; }";
+    one.namespace.tool(&["nft", reject]).unwrap();
+    create(one, "mini", &["--constraint", "node.hostname==node2"], "mini:1").ok();
+    wait_until(Duration::from_secs(90), "an error that names the source", || {
+        let tasks = swarm::tasks(one, "mini");
+        let is_named = tasks.iter().any(|task| task.error.contains("node node1 has it but is unreachable"));
+        is_named.then_some(()).ok_or(format!("{tasks:#?}"))
+    });
+    one.namespace.tool(&["nft", "delete table inet test"]).unwrap();
+    assert_eq!(wait_running(one, "mini", 1)[0].node, two.name);
+}

@@ -44,47 +44,6 @@ fn the_docker_cli_finds_skep_by_its_contexts() {
 }
 
 #[test]
-fn newer_docker_clis_have_more_words() {
-    let lab = Lab::shared(1);
-    let mut api = Api::serve(lab.node(1), "cli-newer").unwrap();
-    let file = lab.directory().join("cli-newer.yaml");
-    fs::write(&file, "services:\n  web:\n    image: ${WORD:-nginx}\n").unwrap();
-    let file = file.display().to_string();
-    // Debian's has none of these.
-    for client in Api::clients().into_iter().skip(1) {
-        api.client = client;
-        let docker = |words: &[&str]| api.docker(words);
-        assert_eq!(docker(&["context", "show"]).ok(), "default");
-        assert!(docker(&["stack", "config", "-c", &file]).ok().contains("image: nginx"));
-        docker(&["volume", "create", "cli-newer"]).ok();
-        docker(&["volume", "update", "--availability", "drain", "cli-newer"])
-            .fails_saying(1, &["can only update cluster volumes"]);
-        docker(&["volume", "rm", "cli-newer"]).ok();
-    }
-}
-
-#[test]
-fn the_docker_cli_makes_lists_of_images() {
-    let lab = Lab::shared(1);
-    let mut api = Api::serve(lab.node(1), "cli-manifest").unwrap();
-    let [image, list] = ["box:1", "list:1"].map(|name| format!("{}/cli-manifest/{name}", lab.registry.address));
-    api.docker(&["pull", "-q", "busybox"]).ok();
-    api.docker(&["tag", "busybox", &image]).ok();
-    api.docker(&["push", "-q", &image]).ok();
-    // Debian's knows no images of OCI's types.
-    for client in Api::clients().into_iter().skip(1) {
-        api.client = client;
-        let docker = |words: &[&str]| api.docker(&[&["manifest"], words].concat());
-        docker(&["create", "--insecure", &list, &image]).ok();
-        docker(&["annotate", "--os", "linux", "--arch", "arm64", &list, &image]).ok();
-        docker(&["push", "--insecure", &list]).ok();
-        docker(&["rm", &list]).ok();
-        assert!(docker(&["inspect", "--insecure", &list]).ok().contains("arm64"));
-    }
-    api.docker(&["rmi", &image]).ok();
-}
-
-#[test]
 fn the_docker_cli_is_told_of_what_there_is_not() {
     let lab = Lab::shared(1);
     let mut api = Api::serve(lab.node(1), "cli-absent").unwrap();
@@ -112,5 +71,47 @@ fn the_docker_cli_is_told_of_what_there_is_not() {
         for words in [&["create", "bee", "1"][..], &["ls", "bee"], &["rm", "bee", "1"]] {
             api.docker(&[&["checkpoint"], words].concat()).fails_saying(1, &["experimental"]);
         }
+    }
+}
+
+/// Only in `make test-all`.
+mod extended {
+    use super::*;
+
+    #[test]
+    fn newer_docker_clis_have_more_words() {
+        let lab = Lab::shared(1);
+        let mut api = Api::serve(lab.node(1), "cli-newer").unwrap();
+        let file = lab.directory().join("cli-newer.yaml");
+        fs::write(&file, "services:\n  web:\n    image: ${WORD:-nginx}\n").unwrap();
+        let file = file.display().to_string();
+        // Debian's has none of these.
+        api.client = skep_tests::api::newest("docker");
+        let docker = |words: &[&str]| api.docker(words);
+        assert_eq!(docker(&["context", "show"]).ok(), "default");
+        assert!(docker(&["stack", "config", "-c", &file]).ok().contains("image: nginx"));
+        docker(&["volume", "create", "cli-newer"]).ok();
+        docker(&["volume", "update", "--availability", "drain", "cli-newer"])
+            .fails_saying(1, &["can only update cluster volumes"]);
+        docker(&["volume", "rm", "cli-newer"]).ok();
+    }
+
+    #[test]
+    fn the_docker_cli_makes_lists_of_images() {
+        let lab = Lab::shared(1);
+        let mut api = Api::serve(lab.node(1), "cli-manifest").unwrap();
+        let [image, list] = ["box:1", "list:1"].map(|name| format!("{}/cli-manifest/{name}", lab.registry.address));
+        api.docker(&["pull", "-q", "busybox"]).ok();
+        api.docker(&["tag", "busybox", &image]).ok();
+        api.docker(&["push", "-q", &image]).ok();
+        // Debian's knows no images of OCI's types.
+        api.client = skep_tests::api::newest("docker");
+        let docker = |words: &[&str]| api.docker(&[&["manifest"], words].concat());
+        docker(&["create", "--insecure", &list, &image]).ok();
+        docker(&["annotate", "--os", "linux", "--arch", "arm64", &list, &image]).ok();
+        docker(&["push", "--insecure", &list]).ok();
+        docker(&["rm", &list]).ok();
+        assert!(docker(&["inspect", "--insecure", &list]).ok().contains("arm64"));
+        api.docker(&["rmi", &image]).ok();
     }
 }

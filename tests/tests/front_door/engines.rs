@@ -47,33 +47,6 @@ impl Drop for Podman {
     }
 }
 
-#[test]
-fn podman_runs_containers_by_it() {
-    let bench = Bench::new();
-    let (archive, rootfs) = (bench.path("box.tar"), bench.path("rootfs"));
-    program::tool(&["tar", "-C", rootfs.to_str().unwrap(), "-cf", archive.to_str().unwrap(), "."]).unwrap();
-    let podman = Podman { runtime: runtime(&bench), bench };
-    podman.run(&["import", archive.to_str().unwrap(), "box"]).ok();
-    let once = ["run", "--rm", "--network", "none", "box"];
-    assert_eq!(podman.run(&[&once[..], &["echo", "hello"]].concat()).ok(), "hello");
-    assert_eq!(podman.run(&[&once[..], &["sh", "-c", "exit 5"]].concat()).code, 5);
-    podman.run(&[&once[..], &["nope"]].concat()).fails_saying(127, &["executable file not found"]);
-
-    podman.run(&["run", "-d", "--name", "one", "--network", "host", "-m", "64m", "box", "sleep", "1000"]).ok();
-    assert_eq!(podman.run(&["exec", "one", "sh", "-c", "echo in; exit 4"]).code, 4);
-    podman.run(&["exec", "one", "nope"]).fails_saying(127, &["executable file not found"]);
-    let status = || podman.run(&["inspect", "-f", "{{.State.Status}} {{.State.ExitCode}}", "one"]).ok();
-    podman.run(&["pause", "one"]).ok();
-    assert_eq!(status(), "paused 0");
-    podman.run(&["unpause", "one"]).ok();
-    podman.run(&["stop", "--time", "0", "one"]).ok();
-    assert_eq!(status(), "exited 137");
-    podman.run(&["start", "one"]).ok();
-    assert_eq!(status(), "running 0");
-    podman.run(&["rm", "--force", "--time", "0", "one"]).ok();
-    assert_eq!(podman.run(&["ps", "--all", "--quiet"]).ok(), "");
-}
-
 /// A containerd of the test's own.
 struct Containerd {
     bench: Bench,
@@ -123,26 +96,58 @@ impl Drop for Containerd {
     }
 }
 
-#[test]
-fn containerd_runs_containers_by_it() {
-    let containerd = Containerd::start();
-    assert_eq!(containerd.run("--rm", &["once", "echo", "hello"]).ok(), "hello");
-    assert_eq!(containerd.run("--rm", &["once", "sh", "-c", "exit 3"]).code, 3);
-    containerd.run("--rm", &["once", "nope"]).fails_saying(1, &["executable file not found"]);
-    containerd.run("--detach", &["one", "sleep", "1000"]).ok();
-    assert_eq!(containerd.ctr(&["tasks", "exec", "--exec-id", "x", "one", "echo", "in"]).ok(), "in");
-    let status = |wanted: &str| {
-        wait_until(Duration::from_secs(60), wanted, || match containerd.ctr(&["tasks", "ls"]).ok() {
-            listed if listed.contains(wanted) => Ok(()),
-            listed => Err(listed),
-        });
-    };
-    containerd.ctr(&["tasks", "pause", "one"]).ok();
-    status("PAUSED");
-    containerd.ctr(&["tasks", "resume", "one"]).ok();
-    status("RUNNING");
-    containerd.ctr(&["tasks", "kill", "--signal", "SIGKILL", "one"]).ok();
-    status("STOPPED");
-    containerd.ctr(&["tasks", "rm", "one"]);
-    containerd.ctr(&["containers", "rm", "one"]).ok();
+/// Only in `make test-all`.
+mod extended {
+    use super::*;
+
+    #[test]
+    fn podman_runs_containers_by_it() {
+        let bench = Bench::new();
+        let (archive, rootfs) = (bench.path("box.tar"), bench.path("rootfs"));
+        program::tool(&["tar", "-C", rootfs.to_str().unwrap(), "-cf", archive.to_str().unwrap(), "."]).unwrap();
+        let podman = Podman { runtime: runtime(&bench), bench };
+        podman.run(&["import", archive.to_str().unwrap(), "box"]).ok();
+        let once = ["run", "--rm", "--network", "none", "box"];
+        assert_eq!(podman.run(&[&once[..], &["echo", "hello"]].concat()).ok(), "hello");
+        assert_eq!(podman.run(&[&once[..], &["sh", "-c", "exit 5"]].concat()).code, 5);
+        podman.run(&[&once[..], &["nope"]].concat()).fails_saying(127, &["executable file not found"]);
+
+        podman.run(&["run", "-d", "--name", "one", "--network", "host", "-m", "64m", "box", "sleep", "1000"]).ok();
+        assert_eq!(podman.run(&["exec", "one", "sh", "-c", "echo in; exit 4"]).code, 4);
+        podman.run(&["exec", "one", "nope"]).fails_saying(127, &["executable file not found"]);
+        let status = || podman.run(&["inspect", "-f", "{{.State.Status}} {{.State.ExitCode}}", "one"]).ok();
+        podman.run(&["pause", "one"]).ok();
+        assert_eq!(status(), "paused 0");
+        podman.run(&["unpause", "one"]).ok();
+        podman.run(&["stop", "--time", "0", "one"]).ok();
+        assert_eq!(status(), "exited 137");
+        podman.run(&["start", "one"]).ok();
+        assert_eq!(status(), "running 0");
+        podman.run(&["rm", "--force", "--time", "0", "one"]).ok();
+        assert_eq!(podman.run(&["ps", "--all", "--quiet"]).ok(), "");
+    }
+
+    #[test]
+    fn containerd_runs_containers_by_it() {
+        let containerd = Containerd::start();
+        assert_eq!(containerd.run("--rm", &["once", "echo", "hello"]).ok(), "hello");
+        assert_eq!(containerd.run("--rm", &["once", "sh", "-c", "exit 3"]).code, 3);
+        containerd.run("--rm", &["once", "nope"]).fails_saying(1, &["executable file not found"]);
+        containerd.run("--detach", &["one", "sleep", "1000"]).ok();
+        assert_eq!(containerd.ctr(&["tasks", "exec", "--exec-id", "x", "one", "echo", "in"]).ok(), "in");
+        let status = |wanted: &str| {
+            wait_until(Duration::from_secs(60), wanted, || match containerd.ctr(&["tasks", "ls"]).ok() {
+                listed if listed.contains(wanted) => Ok(()),
+                listed => Err(listed),
+            });
+        };
+        containerd.ctr(&["tasks", "pause", "one"]).ok();
+        status("PAUSED");
+        containerd.ctr(&["tasks", "resume", "one"]).ok();
+        status("RUNNING");
+        containerd.ctr(&["tasks", "kill", "--signal", "SIGKILL", "one"]).ok();
+        status("STOPPED");
+        containerd.ctr(&["tasks", "rm", "one"]);
+        containerd.ctr(&["containers", "rm", "one"]).ok();
+    }
 }

@@ -1,5 +1,7 @@
 //! Through the front door: `skep` as people and programs meet it, on nodes of a lab. One program, so that the tests of
 //! every part run side by side.
+//!
+//! Tests in modules called `extended` run in `make test-all` only; those in modules called `in_vm` only in virtual machines.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod agreement;
@@ -36,6 +38,7 @@ mod golden;
 mod hooks;
 mod house;
 mod images;
+mod install;
 mod jobs;
 mod keys;
 mod killed;
@@ -51,9 +54,11 @@ mod metrics;
 mod migrate;
 mod names;
 mod network;
+mod node_add;
 mod oci;
 mod oci_cases;
 mod options;
+mod packages;
 mod placement;
 mod programs;
 mod reboots;
@@ -68,6 +73,7 @@ mod stacks;
 mod strange_clients;
 mod subnets;
 mod swarm;
+mod swarm_upgrade;
 mod terminal;
 mod tunnels;
 mod ui;

@@ -50,61 +50,6 @@ fn compare(node: &Node) {
     assert!(status("sparse").blocks() * 512 < 1 << 20, "{} blocks", status("sparse").blocks());
 }
 
-#[test]
-fn what_docker_has_is_here_and_docker_goes_on() {
-    let lab = Lab::new(2).unwrap();
-    let docker = Dockerd::start(&lab, lab.node(1), &["--iptables=false"]).unwrap();
-    let (node, from) = (lab.node(1), docker.address());
-    furnish(&docker);
-    let before = docker.docker(&["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.State}}"]).ok();
-
-    // Nobody says yes.
-    let said = migrate(node, &from, &[]);
-    assert!(said.contains("  - volume data\n") && said.contains("[y/N]"), "{said}");
-    assert_eq!(node.skep(&["ps", "-aq"]).ok(), "");
-    let plan = planned(node, &from, &["--only", "images,networks,containers"]);
-    let image = plan[0].strip_suffix(" create").unwrap();
-    assert!(image.contains(IMAGE) && image.contains("app:1"), "{plan:?}");
-    // Its volume would be an empty one.
-    assert_eq!(plan[1], "network app create");
-    assert!(plan.contains(&"container reader impossible".to_owned()), "{plan:?}");
-
-    let said = migrate(node, &from, &["--force", "--start"]);
-    assert!(said.contains("docker network rm app") && said.contains("docker stop web, then skep start web"), "{said}");
-    compare(node);
-    assert_eq!(node.skep(&["wait", "reader"]).ok(), "0");
-    assert_eq!(node.skep(&["logs", "reader"]).ok(), "honey");
-    let shown: Value = serde_json::from_str(&node.skep(&["inspect", "reader", "web", "app"]).ok()).unwrap();
-    let at = |pointer: &str| shown.pointer(pointer).cloned().unwrap_or_default();
-    assert_eq!((at("/0/Config/Image"), at("/0/Config/Labels/k")), ("app:1".into(), "v".into()));
-    assert_eq!(at("/0/HostConfig/RestartPolicy/MaximumRetryCount"), 3);
-    assert_eq!(at("/1/State/Status"), "created");
-    assert_eq!(at("/1/NetworkSettings/Networks/app/IPAMConfig/IPv4Address"), "172.30.5.7");
-    assert_eq!((at("/2/IPAM/Config/0/Subnet"), at("/2/Labels/c")), ("172.30.5.0/24".into(), "d".into()));
-    assert_eq!(node.skep(&["volume", "ls", "-q"]).ok().lines().count(), 2);
-
-    let again = migrate(node, &from, &["--start"]);
-    assert!(again.starts_with("This is here already:") && !again.contains("[y/N]"), "{again}");
-    assert_eq!(docker.docker(&["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.State}}"]).ok(), before);
-
-    // What speaks as docker does is a source as any other.
-    let api = Api::serve(node, "migrate").unwrap();
-    let (next, from) = (lab.node(2), format!("unix://{}", api.socket.display()));
-    // Files that have stayed where they were are there for the next one to copy.
-    migrate(next, &from, &["--only", "images,volumes,containers", "--volumes", "reference", "--force"]);
-    assert_eq!(next.skep(&["start", "-a", "reader"]).ok(), "honey");
-    next.skep(&["rm", "reader"]).ok();
-    let volumes = next.skep(&["volume", "ls", "-q"]).ok();
-    let volumes: Vec<&str> = volumes.lines().collect();
-    next.skep(&[&["volume", "rm"], &volumes[..]].concat()).ok();
-    migrate(next, &from, &["--force"]);
-    compare(next);
-    assert_eq!(next.skep(&["start", "-a", "reader"]).ok(), "honey");
-    assert!(planned(next, &from, &[]).iter().all(|line| line.ends_with(" none")));
-
-    of_swarm(&docker, lab.node(1), next);
-}
-
 fn of_swarm(docker: &Dockerd, theirs: &Node, ours: &Node) {
     let from = docker.address();
     let docker = |words: &[&str]| docker.docker(words).ok();
@@ -138,4 +83,67 @@ fn only_a_docker_on_this_machine_is_asked() {
         .fails_saying(1, &["Cannot connect to the Docker daemon at unix:///nowhere"]);
     refused(&["--only", "plugins"]).fails_saying(1, &["it is images, volumes, networks, containers or swarm"]);
     refused(&["--format", "json"]).fails_saying(1, &["add --dry-run"]);
+}
+
+/// Only in `make test-all`.
+mod extended {
+    use super::*;
+
+    #[test]
+    fn what_docker_has_is_here_and_docker_goes_on() {
+        let lab = Lab::new(2).unwrap();
+        let docker = Dockerd::start(&lab, lab.node(1), &["--iptables=false"]).unwrap();
+        let (node, from) = (lab.node(1), docker.address());
+        furnish(&docker);
+        let before = docker.docker(&["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.State}}"]).ok();
+
+        // Nobody says yes.
+        let said = migrate(node, &from, &[]);
+        assert!(said.contains("  - volume data\n") && said.contains("[y/N]"), "{said}");
+        assert_eq!(node.skep(&["ps", "-aq"]).ok(), "");
+        let plan = planned(node, &from, &["--only", "images,networks,containers"]);
+        let image = plan[0].strip_suffix(" create").unwrap();
+        assert!(image.contains(IMAGE) && image.contains("app:1"), "{plan:?}");
+        // Its volume would be an empty one.
+        assert_eq!(plan[1], "network app create");
+        assert!(plan.contains(&"container reader impossible".to_owned()), "{plan:?}");
+
+        let said = migrate(node, &from, &["--force", "--start"]);
+        assert!(
+            said.contains("docker network rm app") && said.contains("docker stop web, then skep start web"),
+            "{said}"
+        );
+        compare(node);
+        assert_eq!(node.skep(&["wait", "reader"]).ok(), "0");
+        assert_eq!(node.skep(&["logs", "reader"]).ok(), "honey");
+        let shown: Value = serde_json::from_str(&node.skep(&["inspect", "reader", "web", "app"]).ok()).unwrap();
+        let at = |pointer: &str| shown.pointer(pointer).cloned().unwrap_or_default();
+        assert_eq!((at("/0/Config/Image"), at("/0/Config/Labels/k")), ("app:1".into(), "v".into()));
+        assert_eq!(at("/0/HostConfig/RestartPolicy/MaximumRetryCount"), 3);
+        assert_eq!(at("/1/State/Status"), "created");
+        assert_eq!(at("/1/NetworkSettings/Networks/app/IPAMConfig/IPv4Address"), "172.30.5.7");
+        assert_eq!((at("/2/IPAM/Config/0/Subnet"), at("/2/Labels/c")), ("172.30.5.0/24".into(), "d".into()));
+        assert_eq!(node.skep(&["volume", "ls", "-q"]).ok().lines().count(), 2);
+
+        let again = migrate(node, &from, &["--start"]);
+        assert!(again.starts_with("This is here already:") && !again.contains("[y/N]"), "{again}");
+        assert_eq!(docker.docker(&["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.State}}"]).ok(), before);
+
+        // What speaks as docker does is a source as any other.
+        let api = Api::serve(node, "migrate").unwrap();
+        let (next, from) = (lab.node(2), format!("unix://{}", api.socket.display()));
+        // Files that have stayed where they were are there for the next one to copy.
+        migrate(next, &from, &["--only", "images,volumes,containers", "--volumes", "reference", "--force"]);
+        assert_eq!(next.skep(&["start", "-a", "reader"]).ok(), "honey");
+        next.skep(&["rm", "reader"]).ok();
+        let volumes = next.skep(&["volume", "ls", "-q"]).ok();
+        let volumes: Vec<&str> = volumes.lines().collect();
+        next.skep(&[&["volume", "rm"], &volumes[..]].concat()).ok();
+        migrate(next, &from, &["--force"]);
+        compare(next);
+        assert_eq!(next.skep(&["start", "-a", "reader"]).ok(), "honey");
+        assert!(planned(next, &from, &[]).iter().all(|line| line.ends_with(" none")));
+
+        of_swarm(&docker, lab.node(1), next);
+    }
 }

@@ -286,3 +286,22 @@ fn a_task_that_listens_at_its_host_name_is_reached_through_the_mesh() {
         .ok();
     swarm::wait_mesh(&lab, 8080, "by its name");
 }
+
+#[test]
+fn a_networks_full_id_wins_over_another_networks_name() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let id_of = |name: &str| node.skep(&["network", "inspect", "-f", "{{.Id}}", name]).ok();
+    skep_tests::swarm::init(node);
+    // By name, `zzz` is listed after every id.
+    for driver in ["bridge", "overlay"] {
+        let real = node.skep(&["network", "create", "-d", driver, "zzz"]).ok();
+        let namesake = node.skep(&["network", "create", &real]).ok();
+        assert_eq!(id_of(&real), real);
+        node.skep(&["network", "rm", &real]).ok();
+        // Only now does the name count.
+        assert_eq!(id_of(&real), namesake);
+        node.skep(&["network", "rm", &real]).ok();
+        assert!(!node.skep(&["network", "ls", "-q", "--no-trunc"]).ok().contains(&namesake));
+    }
+}

@@ -3,7 +3,9 @@
 //! | key | |
 //! |---|---|
 //! | `case`, `section` | what it is about, and where the specification, or runc's manual, says so |
-//! | `where` | a condition, as a script on the host: elsewhere the case says nothing |
+//! | `where` | what the case needs of the kernel, as a script on the host; without it the case fails, unless it has `otherwise` |
+//! | `otherwise` | words of the refusal on a kernel that lacks that |
+//! | `vm` | the kind of virtual machine that has it; the case runs only there |
 //! | `prepare` | a script on the host, before the container is made |
 //! | `flags` | of `create` |
 //! | `config` | what a place in config.json holds; in a list it is one more, and null takes away |
@@ -35,8 +37,16 @@ struct Trial<'a> {
     wrong: Vec<String>,
 }
 
+/// Runs the cases of a file that need no virtual machine.
 fn all_hold(cases: &str) {
-    let cases: Vec<Value> = serde_json::from_str(cases).unwrap();
+    hold(&[cases], |case| case["vm"].is_null());
+}
+
+fn hold(files: &[&str], is_chosen: impl Fn(&Value) -> bool) {
+    let cases = files.iter().flat_map(|file| serde_json::from_str::<Vec<Value>>(file).unwrap());
+    let known = |case: &Value| assert!(matches!(case["vm"].as_str(), None | Some("cgroup-v1" | "cgroup-v2")), "{case}");
+    let cases: Vec<Value> = cases.inspect(known).filter(is_chosen).collect();
+    assert!(!cases.is_empty());
     let mut wrong = Vec::new();
     for case in &cases {
         // For whoever reads why the test has ended in the middle.
@@ -67,8 +77,10 @@ fn put(config: &mut Value, path: &str, value: &Value) {
 
 impl Trial<'_> {
     fn go(&mut self) {
-        if self.case["where"].as_str().is_some_and(|condition| self.host(condition).code != 0) {
-            return;
+        let unmet = self.case["where"].as_str().filter(|condition| self.host(condition).code != 0);
+        let otherwise = unmet.and(self.case["otherwise"].as_str());
+        if let (Some(condition), None) = (unmet, otherwise) {
+            return self.wrong.push(format!("this machine does not meet `{condition}`"));
         }
         if let Some(script) = self.case["prepare"].as_str() {
             let prepared = self.host(script);
@@ -77,7 +89,7 @@ impl Trial<'_> {
         self.configure();
         let flags = self.case["flags"].as_array().into_iter().flatten().map(|flag| flag.as_str().unwrap());
         let words = |operation| [operation].into_iter().chain(flags).chain(["one"]).collect::<Vec<&str>>();
-        match self.case["refused"].as_str() {
+        match otherwise.or(self.case["refused"].as_str()) {
             Some(reason) => {
                 let finished = self.bench.oci(&words("run"));
                 if finished.code != 1 || !finished.stderr.contains(reason) {
@@ -319,5 +331,29 @@ fn signals_reach_the_program() {
     for name in ["TERM", "USR1", "USR2"] {
         bench.oci(&["kill", "one", name]).ok();
         heard(name);
+    }
+}
+
+/// Only in a virtual machine, whose kernel is known to have what they need.
+mod in_vm {
+    use super::*;
+
+    const FILES: [&str; 6] = [
+        include_str!("oci_cases/cgroups.json"),
+        include_str!("oci_cases/exec.json"),
+        include_str!("oci_cases/files.json"),
+        include_str!("oci_cases/hooks.json"),
+        include_str!("oci_cases/kernel.json"),
+        include_str!("oci_cases/process.json"),
+    ];
+
+    #[test]
+    fn cases_for_cgroup_v1() {
+        hold(&FILES, |case| case["vm"] == "cgroup-v1");
+    }
+
+    #[test]
+    fn cases_for_cgroup_v2() {
+        hold(&FILES, |case| case["vm"] == "cgroup-v2" || case["vm"].is_null() && case["v2"].is_object());
     }
 }

@@ -11,7 +11,7 @@ use crate::oci::busybox_in;
 
 /// Says, in the virtual machine, which boot this is.
 const BOOT: &str = "SKEP_TEST_BOOT";
-const UNIT: &str = include_str!("../../../vagrant/skep-agent.service");
+const UNIT: &str = include_str!("../../../cli/src/install/data/skep-agent.service");
 
 #[test]
 fn containers_return_in_the_order_in_which_they_need_each_other() {
@@ -19,7 +19,7 @@ fn containers_return_in_the_order_in_which_they_need_each_other() {
     match std::env::var(BOOT).as_deref() {
         Ok("first") => leave_containers(&on_this_machine),
         Ok(_) => {
-            let line = UNIT.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/local/bin/skep ")).unwrap();
+            let line = UNIT.lines().find_map(|line| line.strip_prefix("ExecStart=@BINARY@ ")).unwrap();
             let _agent = start(Command::new(skep::binary().unwrap()).args(line.split(' '))).unwrap();
             find_containers(&on_this_machine);
         }

@@ -88,16 +88,13 @@ fn df_counts_and_prune_removes_what_nobody_uses() {
 struct Disk(PathBuf);
 
 impl Disk {
-    /// `None` where the kernel was built without quotas.
-    fn mount(image: &Path, at: &Path) -> Option<Self> {
+    fn mount(image: &Path, at: &Path) -> Self {
         File::create(image).unwrap().set_len(300 << 20).unwrap();
         fs::create_dir_all(at).unwrap();
         let (image, place) = (image.to_str().unwrap(), at.to_str().unwrap());
         tool(&["mkfs.ext4", "-q", "-F", "-O", "project,quota", image]).unwrap();
-        let mounted = tool(&["mount", "-t", "ext4", "-o", "loop,prjquota", image, place]);
-        let can_count = Path::new("/sys/module/quota_v2").exists();
-        assert!(mounted.is_ok() || !can_count, "{mounted:?}");
-        mounted.ok().map(|_| Self(at.to_owned()))
+        tool(&["mount", "-t", "ext4", "-o", "loop,prjquota", image, place]).unwrap();
+        Self(at.to_owned())
     }
 }
 
@@ -107,13 +104,16 @@ impl Drop for Disk {
     }
 }
 
+const WRITE_30_MB: &str = "head -c 15000000 /dev/zero >/one && head -c 15000000 /dev/zero >/two";
+
+fn write_with_limit(node: &Node, option: &str) -> skep_tests::Finished {
+    node.skep(&["run", "--rm", "--storage-opt", option, "busybox", "sh", "-c", WRITE_30_MB])
+}
+
 #[test]
-fn a_containers_own_files_have_a_limit_where_the_file_system_keeps_it() {
-    let lab = Lab::new(2).unwrap();
-    let (plain, limited) = (lab.node(1), lab.node(2));
-    let write = "head -c 15000000 /dev/zero >/one && head -c 15000000 /dev/zero >/two";
-    let run =
-        |node: &Node, option: &str| node.skep(&["run", "--rm", "--storage-opt", option, "busybox", "sh", "-c", write]);
+fn a_size_limit_is_refused_without_project_quotas() {
+    let lab = Lab::new(1).unwrap();
+    let (plain, run) = (lab.node(1), write_with_limit);
     let words = "--storage-opt is supported only for overlay over xfs with 'pquota' mount option";
     run(plain, "size=20m").fails_saying(125, &[words]);
     run(plain, "dm.fs=xfs").fails_saying(125, &["unknown option dm.fs"]);
@@ -122,30 +122,6 @@ fn a_containers_own_files_have_a_limit_where_the_file_system_keeps_it() {
     let sized = ["volume", "create", "-o", "size=20m", "sized"];
     plain.skep(&sized).fails_saying(1, &["quota size requested but no quota support", "prjquota"]);
     assert_eq!(plain.skep(&["volume", "ls", "-q"]).ok(), "");
-    let Some(_disk) = Disk::mount(&lab.directory().join("disk"), &limited.root) else { return };
-    for _ in 0..2 {
-        // The second finds what the first has given back.
-        let full = run(limited, "size=20m");
-        assert!(full.code == 1 && full.stderr.contains("head: "), "{full}");
-    }
-    run(limited, "size=40m").ok();
-    limited.skep(&["run", "--rm", "busybox", "sh", "-c", write]).ok();
-    // Each has its own.
-    for name in ["one", "two"] {
-        let write = "head -c 15000000 /dev/zero >/one";
-        limited.skep(&["run", "--name", name, "--storage-opt", "size=20m", "busybox", "sh", "-c", write]).ok();
-    }
-    let told = limited.skep(&["inspect", "-f", "{{.HostConfig.StorageOpt.size}}", "one"]).ok();
-    assert_eq!(told, "20m");
-    limited.skep(&["rm", "one", "two"]).ok();
-    // With what the image has there, the volume gets another directory.
-    let fill = ["run", "--rm", "-v", "sized:/etc", "busybox", "sh", "-c", "head -c 25000000 /dev/zero >/etc/a"];
-    for _ in 0..2 {
-        limited.skep(&sized).ok();
-        let full = limited.skep(&fill);
-        assert!(full.code == 1 && full.stderr.contains("head: "), "{full}");
-        limited.skep(&["volume", "rm", "sized"]).ok();
-    }
 }
 
 #[test]
@@ -197,4 +173,40 @@ fn what_a_full_disk_refuses_is_done_when_there_is_room() {
         node.skep(step).ok();
     }
     node.skep(&["rm", "-f", "written", "made", "running", "new"]).ok();
+}
+
+/// Only in a virtual machine, whose kernel is known to have what they need.
+mod in_vm {
+    use super::*;
+
+    #[test]
+    fn a_containers_own_files_have_a_limit_where_the_file_system_keeps_it() {
+        let lab = Lab::new(1).unwrap();
+        let (limited, run, write) = (lab.node(1), write_with_limit, WRITE_30_MB);
+        let sized = ["volume", "create", "-o", "size=20m", "sized"];
+        let _disk = Disk::mount(&lab.directory().join("disk"), &limited.root);
+        for _ in 0..2 {
+            // The second finds what the first has given back.
+            let full = run(limited, "size=20m");
+            assert!(full.code == 1 && full.stderr.contains("head: "), "{full}");
+        }
+        run(limited, "size=40m").ok();
+        limited.skep(&["run", "--rm", "busybox", "sh", "-c", write]).ok();
+        // Each has its own.
+        for name in ["one", "two"] {
+            let write = "head -c 15000000 /dev/zero >/one";
+            limited.skep(&["run", "--name", name, "--storage-opt", "size=20m", "busybox", "sh", "-c", write]).ok();
+        }
+        let told = limited.skep(&["inspect", "-f", "{{.HostConfig.StorageOpt.size}}", "one"]).ok();
+        assert_eq!(told, "20m");
+        limited.skep(&["rm", "one", "two"]).ok();
+        // With what the image has there, the volume gets another directory.
+        let fill = ["run", "--rm", "-v", "sized:/etc", "busybox", "sh", "-c", "head -c 25000000 /dev/zero >/etc/a"];
+        for _ in 0..2 {
+            limited.skep(&sized).ok();
+            let full = limited.skep(&fill);
+            assert!(full.code == 1 && full.stderr.contains("head: "), "{full}");
+            limited.skep(&["volume", "rm", "sized"]).ok();
+        }
+    }
 }

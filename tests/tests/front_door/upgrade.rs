@@ -1,4 +1,4 @@
-//! Another release of skep takes over a swarm at work, node by node.
+//! This version takes over from the earlier releases: their stored data and, in `make test-all`, their running swarms.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,12 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skep_tests::images::tutorial::welcome;
+use skep_tests::releases::{Earlier, FIRST, FIXTURE_ADDRESS, SECOND};
 use skep_tests::swarm::{self, containers, wait_mesh, wait_running, wait_status};
 use skep_tests::{Lab, Node, skep, wait_until};
-
-/// Names the skep of an earlier release, from which the swarm is upgraded. Without it, it is the one under test, and no less
-/// another program: none of what it has started may miss its file.
-const BEFORE: &str = "SKEP_BEFORE";
 
 /// Both releases, each in a file of the lab's own.
 struct Releases {
@@ -20,12 +17,11 @@ struct Releases {
 }
 
 impl Releases {
-    fn of(lab: &Lab) -> Self {
-        let under_test = skep::binary().unwrap();
-        let before = std::env::var_os(BEFORE).map_or_else(|| under_test.clone(), PathBuf::from);
+    fn of(lab: &Lab, earlier: Earlier) -> Self {
+        let (under_test, before) = (skep::binary().unwrap(), earlier.binary().unwrap());
         let copy = |from: &Path, name| {
             let path = lab.directory().join(name);
-            fs::copy(from, &path).unwrap();
+            skep_tests::program::copy(from, &path).unwrap();
             path
         };
         Self { before: copy(&before, "skep-before"), after: copy(&under_test, "skep-after") }
@@ -45,7 +41,7 @@ fn installed(node: &Node) -> PathBuf {
 }
 
 /// The containers of `service` on all nodes, with the processes that are their first.
-fn processes(lab: &Lab, service: &str) -> BTreeMap<String, String> {
+pub(crate) fn processes(lab: &Lab, service: &str) -> BTreeMap<String, String> {
     let of_service = |node: &Node| containers(node).into_iter().filter(|name| name.starts_with(service));
     let process = |node: &Node, name: String| {
         let pid = node.skep(&["inspect", "-f", "{{.State.Pid}}", &name]).ok();
@@ -54,10 +50,9 @@ fn processes(lab: &Lab, service: &str) -> BTreeMap<String, String> {
     lab.nodes.iter().flat_map(|node| of_service(node).map(|name| process(node, name)).collect::<Vec<_>>()).collect()
 }
 
-#[test]
-fn a_swarm_is_upgraded_node_by_node_under_its_containers() {
+fn upgrade_a_running_swarm(earlier: Earlier) {
     let mut lab = Lab::new(3).unwrap().patient();
-    let releases = Releases::of(&lab);
+    let releases = Releases::of(&lab, earlier);
     lab.nodes = lab.nodes.iter().map(|node| node.clone().with_binary(installed(node))).collect();
     lab.nodes.iter().for_each(|node| Releases::install(&releases.before, node));
     swarm::form(&lab, 3);
@@ -68,6 +63,8 @@ fn a_swarm_is_upgraded_node_by_node_under_its_containers() {
     wait_mesh(&lab, 8080, &welcome("latest"));
     let before = processes(&lab, "web.");
     assert_eq!(before.len(), 3);
+    earlier.populate(&lab, one).unwrap();
+    one.skep(&["run", "-d", "--rm", "--name", "temporary", "busybox", "sleep", "1000"]).ok();
 
     let write = |asked: &Node, name: &str| {
         wait_until(Duration::from_secs(90), "a service to be made", || {
@@ -120,10 +117,57 @@ fn a_swarm_is_upgraded_node_by_node_under_its_containers() {
         assert_eq!(node.skep(&["exec", &name, "echo", "hello"]).ok(), "hello");
         assert!(node.skep(&["logs", &name]).ok().contains("GET / HTTP"));
     }
+    earlier.verify(one, 1);
+    one.skep(&["update", "--restart", "always", "--pids-limit", "50", "box"]).ok();
+    one.skep(&["run", "--rm", "--network", "container:box", "busybox", "true"]).ok();
+    one.skep(&["restart", "-t", "0", "box"]).ok();
+    earlier.verify(one, 2);
+    // The old shim would delete it.
+    one.skep(&["restart", "-t", "0", "temporary"]).fails_saying(1, &["--rm"]);
+    one.skep(&["exec", "temporary", "true"]).ok();
+    one.skep(&["rm", "-f", "box", "temporary"]).ok();
     let services = one.skep(&["service", "ls", "-q"]).ok();
     one.skep(&[&["service", "rm"], &services.lines().collect::<Vec<_>>()[..]].concat()).ok();
     wait_until(Duration::from_secs(40), "no containers", || {
         let all: Vec<String> = lab.nodes.iter().flat_map(containers).collect();
         all.is_empty().then_some(()).ok_or(format!("{all:?}"))
     });
+}
+
+fn open_stored_data(earlier: Earlier) {
+    let lab = Lab::without_images(1).unwrap();
+    let node = lab.node(1);
+    fs::create_dir_all(&node.root).unwrap();
+    let (archive, root) = (earlier.fixture().display().to_string(), node.root.display().to_string());
+    skep_tests::program::tool(&["tar", "--xattrs", "--xattrs-include=*", "-xpzf", &archive, "-C", &root]).unwrap();
+    node.namespace.tool(&["ip", "address", "add", FIXTURE_ADDRESS, "dev", "eth0"]).unwrap();
+    node.start_agent().unwrap();
+    wait_status(node, "node1", "Ready");
+    node.skep(&["start", "box"]).ok();
+    earlier.verify(node, 2);
+}
+
+#[test]
+fn data_stored_by_the_first_release_opens_whole() {
+    open_stored_data(FIRST);
+}
+
+#[test]
+fn data_stored_by_the_second_release_opens_whole() {
+    open_stored_data(SECOND);
+}
+
+/// Only in `make test-all`, which builds the earlier releases.
+mod extended {
+    use super::*;
+
+    #[test]
+    fn a_running_swarm_of_the_first_release_is_upgraded() {
+        upgrade_a_running_swarm(FIRST);
+    }
+
+    #[test]
+    fn a_running_swarm_of_the_second_release_is_upgraded() {
+        upgrade_a_running_swarm(SECOND);
+    }
 }

@@ -32,35 +32,6 @@ fn start_traefik(api: &Api, program: &str) {
     api.docker(&["network", "connect", "front", "traefik"]).ok();
 }
 
-#[test]
-fn traefik_finds_containers_and_services_by_their_labels() {
-    let Some(program) = newest("traefik") else { return };
-    let (lab, api) = serve("traefik");
-    api.docker(&["network", "create", "back"]).ok();
-    api.docker(&["network", "create", "-d", "overlay", "--attachable", "front"]).ok();
-    start_traefik(&api, &program.display().to_string());
-    let enabled = ["--label", "traefik.enable=true", "--label"];
-    let site = ["run", "-d", "--name", "site", "--network", "back"];
-    api.docker(&[&site[..], &enabled, &["traefik.http.routers.site.rule=Host(`site.test`)", "nginx"]].concat()).ok();
-    let shop = ["service", "create", "-d", "--name", "shop", "--network", "front", "--label"];
-    let port = "traefik.http.services.shop.loadbalancer.server.port=80";
-    let rule = "traefik.http.routers.shop.rule=Host(`shop.test`)";
-    api.docker(&[&shop[..], &[port], &enabled, &[rule, "nginx:alpine"]].concat()).ok();
-
-    let answers = |host: &str, words: &str| {
-        let header = format!("Host: {host}");
-        let asked = ["curl", "-sS", "--max-time", "5", "-H", &header, "http://127.0.0.1:8080/"];
-        wait_until(Duration::from_secs(60), &format!("{host} to answer {words:?}"), || {
-            let page = lab.node(1).namespace.tool(&asked).map_err(|error| error.to_string())?;
-            page.contains(words).then_some(()).ok_or(page)
-        });
-    };
-    answers("site.test", "nginx:latest");
-    answers("shop.test", "nginx:alpine");
-    api.docker(&["rm", "-f", "site"]).ok();
-    answers("site.test", "404 page not found");
-}
-
 /// What it takes a picture of a machine from, and shows of it.
 const ASKED_BY_PORTAINER: [(&str, &[&str]); 14] = [
     ("/info", &["/ID", "/ServerVersion", "/NCPU", "/MemTotal", "/Driver", "/DockerRootDir", "/LoggingDriver"]),
@@ -101,5 +72,40 @@ fn portainer_is_told_what_it_shows() {
         for field in fields {
             assert!(told.pointer(field).is_some_and(|value| !value.is_null()), "{address} has no {field}: {told}");
         }
+    }
+}
+
+/// Only in `make test-all`.
+mod extended {
+    use super::*;
+
+    #[test]
+    fn traefik_finds_containers_and_services_by_their_labels() {
+        let program = newest("traefik");
+        let (lab, api) = serve("traefik");
+        api.docker(&["network", "create", "back"]).ok();
+        api.docker(&["network", "create", "-d", "overlay", "--attachable", "front"]).ok();
+        start_traefik(&api, &program.display().to_string());
+        let enabled = ["--label", "traefik.enable=true", "--label"];
+        let site = ["run", "-d", "--name", "site", "--network", "back"];
+        api.docker(&[&site[..], &enabled, &["traefik.http.routers.site.rule=Host(`site.test`)", "nginx"]].concat())
+            .ok();
+        let shop = ["service", "create", "-d", "--name", "shop", "--network", "front", "--label"];
+        let port = "traefik.http.services.shop.loadbalancer.server.port=80";
+        let rule = "traefik.http.routers.shop.rule=Host(`shop.test`)";
+        api.docker(&[&shop[..], &[port], &enabled, &[rule, "nginx:alpine"]].concat()).ok();
+
+        let answers = |host: &str, words: &str| {
+            let header = format!("Host: {host}");
+            let asked = ["curl", "-sS", "--max-time", "5", "-H", &header, "http://127.0.0.1:8080/"];
+            wait_until(Duration::from_secs(60), &format!("{host} to answer {words:?}"), || {
+                let page = lab.node(1).namespace.tool(&asked).map_err(|error| error.to_string())?;
+                page.contains(words).then_some(()).ok_or(page)
+            });
+        };
+        answers("site.test", "nginx:latest");
+        answers("shop.test", "nginx:alpine");
+        api.docker(&["rm", "-f", "site"]).ok();
+        answers("site.test", "404 page not found");
     }
 }

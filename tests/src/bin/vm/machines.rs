@@ -23,7 +23,7 @@ const ABOUT_CONTAINERS: [&str; 10] = [
     "oci::a_container_is_what_its_bundle_says",
     "oci::limits_are_set_and_updated",
     "scopes::",
-    "space::a_containers_own_files_have_a_limit",
+    "space::in_vm::a_containers_own_files_have_a_limit",
     "rootless::",
 ];
 
@@ -64,18 +64,57 @@ const ABOUT_ONE_BALANCER: [&str; 10] = [
     "the_mesh_is_entered_over_ipv6",
 ];
 
+/// What `make test` runs in a machine: the tutorial over IPVS, and containers under cgroup v2 and AppArmor.
+const SMOKE: [&str; 5] = [
+    TUTORIAL,
+    "network::the_routing_mesh",
+    "containers::the_hosts_cgroups_are_seen",
+    "confined::the_default_profiles",
+    "oci_cases::in_vm::cases_for_cgroup_v2",
+];
+const TUTORIAL: &str = "swarm::the_tutorial";
+
+/// What a machine boots.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum System {
+    /// Busybox, with the programs of the lab copied from this machine.
+    Minimal,
+    /// Debian with systemd and firewalld, and the release in /dist.
+    Systemd,
+    /// Debian's programs for arm64, and skep from the release's package.
+    Aarch64,
+}
+
 /// A machine, and what it does once it is up.
 pub(crate) struct Machine {
     pub(crate) name: &'static str,
+    pub(crate) system: System,
     /// For its kernel.
     pub(crate) options: &'static str,
     /// For its shell: `result` is to be the exit code of tests that fail.
     pub(crate) script: String,
+    /// Each list of programs, with the filters that have to match a test of one of them.
+    pub(crate) filters: Vec<(Vec<&'static str>, Vec<String>)>,
 }
 
 impl Machine {
-    fn new(name: &'static str, script: String) -> Self {
-        Self { name, options: "", script }
+    fn new(name: &'static str) -> Self {
+        Self { name, system: System::Minimal, options: "", script: String::new(), filters: Vec::new() }
+    }
+
+    fn shell(mut self, lines: &str) -> Self {
+        self.script.push_str(&format!("{lines}\n"));
+        self
+    }
+
+    /// Runs these programs, each with the same arguments.
+    fn tests(mut self, programs: &[&'static str], arguments: &[&str]) -> Self {
+        let filters = arguments.iter().filter(|word| **word != "--skip").map(|word| (*word).to_owned());
+        self.filters.push((programs.to_vec(), filters.collect()));
+        let arguments: String = arguments.iter().map(|word| format!(" '{word}'")).collect();
+        programs.iter().fold(self, |machine, program| {
+            machine.shell(&format!("/tests/{program} --test-threads=1{arguments} || result=$?"))
+        })
     }
 }
 
@@ -85,7 +124,7 @@ pub(crate) fn chosen(words: &[String]) -> Vec<Machine> {
     let is_test = |word: &&str| machines.iter().all(|machine| machine.name != *word);
     let tests: Vec<&str> = words.iter().map(String::as_str).filter(is_test).collect();
     machines.retain(|machine| words.is_empty() || words.iter().any(|word| word == machine.name));
-    machines.extend((!tests.is_empty()).then(|| Machine::new("chosen", run(&TESTS, &tests))));
+    machines.extend((!tests.is_empty()).then(|| Machine::new("chosen").tests(&TESTS, &tests)));
     machines
 }
 
@@ -94,32 +133,34 @@ fn all() -> Vec<Machine> {
     let skipped =
         ABOUT_BALANCING.into_iter().chain(ABOUT_ONE_BALANCER).chain(ABOUT_NO_KERNEL).flat_map(|test| ["--skip", test]);
     let networks: Vec<&str> = ABOUT_NETWORKS.into_iter().chain(skipped).collect();
-    let balancing = run(&[DOOR, OVERLAY], &ABOUT_BALANCING);
-    let labels = format!(
-        "mount -t selinuxfs selinuxfs /sys/fs/selinux\ndd if=/etc/selinux/policy of=/sys/fs/selinux/load bs=1M\n\
-         {}[ $result = 0 ] || dmesg | grep denied | tail -n 20\n",
-        run(&[DOOR], &["labels::"])
-    );
-    let reboots = format!(
-        "if [ -e /var/lib/skep ]; then export SKEP_TEST_BOOT=second; else export SKEP_TEST_BOOT=first; fi\n\
-         {}if [ $SKEP_TEST_BOOT$result = first0 ]; then sync; echo {POWER_CUT}; poweroff -f; fi\n",
-        run(&[DOOR], &["reboots::"])
-    );
+    let slow = format!("export {TIME_SCALE}=4");
+    let labels = Machine::new("labels")
+        .shell("mount -t selinuxfs selinuxfs /sys/fs/selinux\ndd if=/etc/selinux/policy of=/sys/fs/selinux/load bs=1M")
+        .tests(&[DOOR], &["labels::"])
+        .shell("[ $result = 0 ] || dmesg | grep denied | tail -n 20");
+    let reboots = Machine::new("reboots")
+        .shell("if [ -e /var/lib/skep ]; then export SKEP_TEST_BOOT=second; else export SKEP_TEST_BOOT=first; fi")
+        .tests(&[DOOR], &["reboots::"])
+        .shell(&format!("if [ $SKEP_TEST_BOOT$result = first0 ]; then sync; echo {POWER_CUT}; poweroff -f; fi"));
+    let packages = Machine::new("packages")
+        .shell(&slow)
+        .tests(&[DOOR], &["packages::in_vm::"])
+        .shell("dpkg -i /dist/skep_*_amd64.deb || result=$?")
+        .tests(&[DOOR], &[TUTORIAL]);
+    let v1 = Machine::new("cgroup-v1").tests(&[DOOR], &["oci_cases::in_vm::cases_for_cgroup_v1"]);
     vec![
-        Machine::new("networks", run(&[DOOR], &networks)),
-        Machine::new("ipvs", format!("export {TIME_SCALE}=4\n{balancing}")),
-        Machine::new("mixed", format!("export {TIME_SCALE}=4 {MIXED}=yes\n{balancing}")),
-        Machine::new("balancer", run(&[DOOR, OVERLAY], &ABOUT_ONE_BALANCER)),
-        Machine::new("containers", run(&[DOOR], &ABOUT_CONTAINERS)),
-        Machine::new("modules", run(&[MODULES], &[])),
-        Machine::new("reboots", reboots),
+        Machine::new("networks").tests(&[DOOR], &networks),
+        Machine::new("ipvs").shell(&slow).tests(&[DOOR, OVERLAY], &ABOUT_BALANCING),
+        Machine::new("mixed").shell(&format!("{slow} {MIXED}=yes")).tests(&[DOOR, OVERLAY], &ABOUT_BALANCING),
+        Machine::new("balancer").tests(&[DOOR, OVERLAY], &ABOUT_ONE_BALANCER),
+        Machine { system: System::Systemd, ..packages },
+        Machine { system: System::Aarch64, ..Machine::new("aarch64").shell(&slow).tests(&[DOOR], &[TUTORIAL]) },
+        Machine::new("containers").tests(&[DOOR], &ABOUT_CONTAINERS),
+        Machine::new("smoke").shell(&slow).tests(&[DOOR], &SMOKE),
+        Machine::new("modules").tests(&[MODULES], &[]),
+        reboots,
+        Machine { options: "cgroups=v1", ..v1 },
         // A kernel has either that or AppArmor.
-        Machine { options: "security=selinux enforcing=1", ..Machine::new("labels", labels) },
+        Machine { options: "security=selinux enforcing=1", ..labels },
     ]
-}
-
-/// The lines that run these programs, each with the same arguments.
-fn run(programs: &[&str], arguments: &[&str]) -> String {
-    let arguments: String = arguments.iter().map(|word| format!(" '{word}'")).collect();
-    programs.iter().map(|program| format!("/tests/{program} --test-threads=1{arguments} || result=$?\n")).collect()
 }

@@ -8,6 +8,7 @@
 //! for ever. Arguments choose [`machines`], or tests by parts of their names.
 #![allow(clippy::print_stdout, reason = "this is a program for people")]
 
+mod debian;
 mod machines;
 
 use std::collections::BTreeSet;
@@ -23,7 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use machines::{Machine, POWER_CUT, TESTS};
+use machines::{Machine, POWER_CUT, System, TESTS};
 use skep_tests::Lab;
 use skep_tests::images::tutorial::libraries;
 use skep_tests::lab::PREPARED;
@@ -96,14 +97,21 @@ fn test() -> Result<()> {
     let machines = machines::chosen(&std::env::args().skip(1).collect::<Vec<_>>());
     let directory = target()?.join("vm");
     fs::create_dir_all(&directory)?;
+    let programs = build_tests(&TESTS)?;
+    machines.iter().try_for_each(|machine| check_filters(machine, &programs))?;
     let kernel = Kernel::unpack(&directory)?;
-    let ram_disk = ram_disk(&directory, &kernel)?;
-    let tree = root(&directory, &kernel, &machines)?;
+    let ram_disk = ram_disk(&directory, &kernel, &which("busybox")?)?;
+    let tree = root(&directory, &kernel, &machines, &programs)?;
     let waiting = Mutex::new(machines.iter());
     let work = || -> Vec<String> {
         let own = std::iter::from_fn(|| waiting.lock().ok()?.next());
         let failure = |machine: &Machine| {
-            let error = run_machine(&kernel, &ram_disk, &tree, machine).err()?;
+            let outcome = match machine.system {
+                System::Minimal => run_machine(&kernel, &ram_disk, &tree, machine),
+                System::Systemd => debian::run_with_systemd(&kernel, &ram_disk, &tree, machine),
+                System::Aarch64 => debian::run_on_aarch64(&tree, machine),
+            };
+            let error = outcome.err()?;
             Some(format!("the virtual machine `{}`: {error:#}", machine.name))
         };
         own.filter_map(failure).collect()
@@ -118,6 +126,21 @@ fn test() -> Result<()> {
     Ok(())
 }
 
+/// A filter that matches nothing, as after a test was renamed, would let the machine pass without running it.
+fn check_filters(machine: &Machine, programs: &[PathBuf]) -> Result<()> {
+    let mut all = String::new();
+    for (names, filters) in &machine.filters {
+        for (_, program) in TESTS.iter().zip(programs).filter(|(name, _)| names.contains(name)) {
+            all.push_str(&run(Command::new(program).arg("--list"))?.success()?);
+        }
+        // The machine `networks` skips the lists of other machines, which also name tests of other programs.
+        let unmatched = filters.iter().filter(|filter| !machine.script.contains(&format!("'--skip' '{filter}'")));
+        let unmatched: Vec<&String> = unmatched.filter(|filter| !all.contains(*filter)).collect();
+        ensure!(unmatched.is_empty(), "no test of the virtual machine `{}` matches {unmatched:?}", machine.name);
+    }
+    Ok(())
+}
+
 /// Boots a machine until its tests have ended, and then prints all that it has.
 fn run_machine(kernel: &Kernel, ram_disk: &Path, tree: &Path, machine: &Machine) -> Result<()> {
     let disk = tree.with_file_name(format!("{}.img", machine.name));
@@ -125,7 +148,7 @@ fn run_machine(kernel: &Kernel, ram_disk: &Path, tree: &Path, machine: &Machine)
     println!("booting `{}` in QEMU", machine.name);
     let (options, mut said) = (format!("machine={} {}", machine.name, machine.options), Vec::new());
     let result = loop {
-        match boot(kernel, ram_disk, &disk, &options, &mut said) {
+        match boot(machine.system, kernel, ram_disk, &disk, &options, &mut said) {
             Ok(End::PowerCut) => {}
             Ok(End::Result(code)) => break Ok(code),
             Err(error) => break Err(error),
@@ -181,6 +204,10 @@ impl Kernel {
             Self::extract(&other.map_or_else(|| Self::download(&tree), Ok)?, &tree)?;
             File::create(tree.join("complete"))?;
         }
+        Self::at(&tree)
+    }
+
+    fn at(tree: &Path) -> Result<Self> {
         let modules = only_entry(&tree.join("lib/modules"))?;
         let version = modules
             .file_name()
@@ -190,17 +217,10 @@ impl Kernel {
     }
 
     fn download(tree: &Path) -> Result<PathBuf> {
-        let package = match newest_kernel() {
-            Ok(package) => package,
-            Err(_) => {
-                tool(&["apt-get", "update", "-q"])?;
-                newest_kernel()?
-            }
-        };
+        let package = newest_kernel()?;
         println!("unpacking {package}");
         let mut download = Command::new("apt-get");
-        // Its own sandbox cannot write into a directory of root's.
-        download.args(["download", "-q", "-o", "APT::Sandbox::User=root", &package]);
+        download.args(["download", "-q", "-c", &apt_configuration()?, &package]);
         run(download.current_dir(tree))?.success()?;
         fs::read_dir(tree)?
             .flatten()
@@ -228,8 +248,13 @@ impl Kernel {
     }
 }
 
+/// That of `.ci/deps`, with package lists below the target directory.
+fn apt_configuration() -> Result<String> {
+    Ok(target()?.join("tools/apt/apt.conf").display().to_string())
+}
+
 fn newest_kernel() -> Result<String> {
-    let depends = tool(&["apt-cache", "depends", KERNEL_PACKAGE])?;
+    let depends = tool(&["apt-cache", "-c", &apt_configuration()?, "depends", KERNEL_PACKAGE])?;
     depends
         .lines()
         .filter_map(|line| line.trim().strip_prefix("Depends: "))
@@ -252,7 +277,7 @@ fn build_tests(names: &[&str]) -> Result<Vec<PathBuf>> {
     let mut command = Command::new(cargo);
     command
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
-        .args(["test", "--locked", "--no-run", "--workspace"])
+        .args(["test", "--locked", "--no-run", "--workspace", "--profile", "quick"])
         .args(["--message-format", "json-render-diagnostics"])
         .stderr(Stdio::inherit());
     for name in names {
@@ -282,13 +307,13 @@ fn build_tests(names: &[&str]) -> Result<Vec<PathBuf>> {
 }
 
 /// The initial RAM disk: busybox, the modules of the disk, and a script that goes on to the disk.
-fn ram_disk(directory: &Path, kernel: &Kernel) -> Result<PathBuf> {
+fn ram_disk(directory: &Path, kernel: &Kernel, busybox: &Path) -> Result<PathBuf> {
     let tree = directory.join("initrd");
     fs::remove_dir_all(&tree).ok();
     for inside in ["bin", "dev", "proc", "new"] {
         fs::create_dir_all(tree.join(inside))?;
     }
-    fs::copy(which("busybox")?, tree.join("bin/busybox"))?;
+    fs::copy(busybox, tree.join("bin/busybox"))?;
     let mut script = "#!/bin/busybox sh\n/bin/busybox mount -t devtmpfs dev /dev\n".to_owned();
     for module in DISK_MODULES {
         let Some(file) = kernel.module(module)? else { continue };
@@ -307,7 +332,7 @@ fn ram_disk(directory: &Path, kernel: &Kernel) -> Result<PathBuf> {
 }
 
 /// All that is on the root disks of the machines.
-fn root(directory: &Path, kernel: &Kernel, machines: &[Machine]) -> Result<PathBuf> {
+fn root(directory: &Path, kernel: &Kernel, machines: &[Machine], programs: &[PathBuf]) -> Result<PathBuf> {
     let tree = directory.join("root");
     fs::remove_dir_all(&tree).ok();
     for inside in [
@@ -359,7 +384,7 @@ fn root(directory: &Path, kernel: &Kernel, machines: &[Machine]) -> Result<PathB
     run(Command::new("cp").arg("-a").arg(images).arg(tree.join("images")))?.success()?;
     drop(lab);
     policy(&tree)?;
-    for (name, path) in TESTS.into_iter().zip(build_tests(&TESTS)?) {
+    for (name, path) in TESTS.into_iter().zip(programs) {
         fs::copy(path, tree.join("tests").join(name))?;
     }
     for machine in machines {
@@ -373,8 +398,11 @@ fn root(directory: &Path, kernel: &Kernel, machines: &[Machine]) -> Result<PathB
 fn init(version: &str) -> String {
     // Systems of the series 4 come with cgroup v1, and are better off without br_netfilter: it cannot be kept out of overlays there.
     let (cgroups, more_modules) = match version.starts_with("4.") {
-        true => (CGROUP_V1, ""),
-        false => ("mount -t cgroup2 cgroup2 /sys/fs/cgroup", "br_netfilter"),
+        true => (CGROUP_V1.to_owned(), ""),
+        false => {
+            let v2 = "mount -t cgroup2 cgroup2 /sys/fs/cgroup";
+            (format!("if [ \"$cgroups\" = v1 ]; then\n{CGROUP_V1}\nelse {v2}; fi"), "br_netfilter")
+        }
     };
     format!(
         "#!/bin/sh\nexport PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TERM=dumb\n\
@@ -385,7 +413,16 @@ fn init(version: &str) -> String {
          echo {BOOTED} {version}\n\
          for module in {BOOT_MODULES} {more_modules}; do modprobe $module || echo \"no module $module\"; done\n\
          ip link set lo up\nhostname vm\nulimit -n 65536\n\
-         export SKEP_BIN=/usr/bin/skep SKEP_TEST_SLOW=8 {PREPARED}=/images RUST_BACKTRACE=0\n\
+         {}",
+        test_script()
+    )
+}
+
+/// Runs the machine's tests, reports, and powers off.
+fn test_script() -> String {
+    format!(
+        "export SKEP_BIN=/usr/bin/skep SKEP_TEST_SLOW=8 RUST_BACKTRACE=0\n\
+         [ ! -d /images ] || export {PREPARED}=/images\n\
          result=0\n. /tests/$machine.sh\n\
          echo; echo \"the machine was up for $(cut -d' ' -f1 /proc/uptime) seconds\"\n\
          sync\necho \"{RESULT} $result\"\npoweroff -f\n"
@@ -431,15 +468,26 @@ fn write_program(path: &Path, text: &str) -> Result<()> {
 }
 
 /// Boots the machine, adds the lines that it prints to `said`, and returns how it ended.
-fn boot(kernel: &Kernel, ram_disk: &Path, disk: &Path, options: &str, said: &mut Vec<String>) -> Result<End> {
+fn boot(
+    system: System,
+    kernel: &Kernel,
+    ram_disk: &Path,
+    disk: &Path,
+    options: &str,
+    said: &mut Vec<String>,
+) -> Result<End> {
     // A machine that outlives us would go on for as long as its tests take.
-    let mut command = bound_to_us("qemu-system-x86_64");
+    let (qemu, board, cpu, console) = match system {
+        System::Aarch64 => ("qemu-system-aarch64", "virt", "cortex-a72", "ttyAMA0"),
+        System::Minimal | System::Systemd => ("qemu-system-x86_64", "q35", "qemu64,+rdrand", "ttyS0"),
+    };
+    let mut command = bound_to_us(qemu);
     command
-        .args(["-machine", "q35", "-accel", "tcg,thread=single", "-cpu", "qemu64,+rdrand", "-m", "2G"])
+        .args(["-machine", board, "-accel", "tcg,thread=single", "-cpu", cpu, "-m", "2G"])
         .args(["-nographic", "-no-reboot", "-nic", "none", "-append"])
         // What QEMU has translated of a program serves again only where that is at the same address.
         .arg(format!(
-            "console=ttyS0 quiet panic=-1 norandmaps init_on_alloc=0 mitigations=off no_timer_check random.trust_cpu=on \
+            "console={console} quiet panic=-1 norandmaps init_on_alloc=0 mitigations=off no_timer_check random.trust_cpu=on \
              {options}"
         ))
         .arg("-kernel")

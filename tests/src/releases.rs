@@ -1,0 +1,156 @@
+//! Releases for the upgrade tests: the earlier ones and the data that they leave, and release directories of the binary under test.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+use crate::images::tutorial::busybox_program;
+use crate::lab::Node;
+use crate::program::tool;
+use crate::{skep, swarm, wait_until};
+
+/// An earlier release, one for each stored format. `.ci/releases` builds them.
+#[derive(Debug, Clone, Copy)]
+pub struct Earlier {
+    /// Its commit.
+    pub commit: &'static str,
+    /// It has secrets and stacks.
+    pub has_stacks: bool,
+}
+
+/// The first format.
+pub const FIRST: Earlier = Earlier { commit: "f541cdc8", has_stacks: false };
+/// The second.
+pub const SECOND: Earlier = Earlier { commit: "34976054", has_stacks: true };
+
+/// The image of [`Earlier::populate`]. It has no programs, so that a fixture is small: containers mount the machine's busybox.
+pub const IMAGE: &str = "stored:1";
+/// A fixture's swarm advertises this address, which every node of every lab can be given.
+pub const FIXTURE_ADDRESS: &str = "192.0.2.1";
+
+const STACK: &str = "
+services:
+  app:
+    image: stored:1
+    command: [/busybox, sleep, '100000']
+    stop_grace_period: 0s
+    volumes: [/usr/bin/busybox:/busybox:ro]
+    secrets: [password]
+    deploy: {placement: {constraints: [node.hostname == node1]}}
+secrets:
+  password: {external: true}
+";
+
+impl Earlier {
+    /// Its binary.
+    ///
+    /// # Errors
+    /// It is not built.
+    pub fn binary(self) -> Result<PathBuf> {
+        let path = skep::target().join("releases").join(self.commit).join("skep");
+        ensure!(path.exists(), "{} is missing: run .ci/releases", path.display());
+        Ok(path.canonicalize()?)
+    }
+
+    /// The archive of a node's root after [`Self::populate`].
+    #[must_use]
+    pub fn fixture(self) -> PathBuf {
+        Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures")).join(format!("{}.tar.gz", self.commit))
+    }
+
+    /// Stores one of each kind of object on `node`, which is a manager called node1.
+    ///
+    /// # Errors
+    /// The image or a file cannot be written.
+    ///
+    /// # Panics
+    /// A command fails.
+    pub fn populate(self, lab: &crate::Lab, node: &Node) -> Result<()> {
+        use crate::images::layer::{LayerBuilder, Packing};
+        use crate::images::{Format, Image};
+
+        let mut layer = LayerBuilder::default();
+        layer.file("from-image", 0o644, b"image data")?;
+        let layers = [layer.finish(Packing::Gzip)?];
+        lab.push(&Image::build("library/stored", "1", Format::Docker, &layers, &serde_json::json!({}))?)?;
+        let busybox = format!("type=bind,source={},target=/busybox,readonly", busybox_program()?.display());
+        node.skep(&["network", "create", "--subnet", "172.29.0.0/24", "local"]).ok();
+        node.skep(&["network", "create", "-d", "overlay", "overlay"]).ok();
+        let script = "echo started; echo run >>/data/runs; echo run >>/runs; exec /busybox sleep 100000";
+        let flags = ["run", "-d", "--name", "box", "--network", "local", "-v", "data:/data", "--mount", &busybox];
+        node.skep(&[&flags[..], &["-e", "COLOUR=blue", IMAGE, "/busybox", "sh", "-c", script]].concat()).ok();
+        let flags = ["service", "create", "-d", "--name", "stored", "--network", "overlay", "--mount", &busybox];
+        let more = ["--constraint", "node.hostname==node1", "--stop-grace-period", "0s"];
+        node.skep(&[&flags[..], &more, &[IMAGE, "/busybox", "sleep", "100000"]].concat()).ok();
+        swarm::wait_running(node, "stored", 1);
+        if self.has_stacks {
+            let (secret, stack) = (node.home.join("password"), node.home.join("stack.yaml"));
+            fs::write(&secret, "sesame")?;
+            fs::write(&stack, STACK)?;
+            node.skep(&["secret", "create", "password", &secret.to_string_lossy()]).ok();
+            node.skep(&["stack", "deploy", "-c", &stack.to_string_lossy(), "shop"]).ok();
+            swarm::wait_running(node, "shop_app", 1);
+        }
+        Ok(())
+    }
+
+    /// Checks all that [`Self::populate`] has stored. The container `box` is running, and was started `starts` times.
+    ///
+    /// # Panics
+    /// Something is missing.
+    pub fn verify(self, node: &Node, starts: usize) {
+        let inside = |container: &str, script: &str| node.skep(&["exec", container, "/busybox", "sh", "-c", script]);
+        wait_until(Duration::from_secs(30), "the volume and the writable layer", || {
+            let read = inside("box", "/busybox cat /data/runs /runs /from-image; echo \" $COLOUR\"");
+            let expected = format!("{}image data blue\n", "run\n".repeat(2 * starts));
+            (read.stdout == expected).then_some(()).ok_or(read.to_string())
+        });
+        assert_eq!(node.skep(&["logs", "box"]).ok().lines().collect::<Vec<_>>(), vec!["started"; starts]);
+        assert!(node.skep(&["inspect", "-f", "{{json .NetworkSettings.Networks}}", "box"]).ok().contains("172.29.0."));
+        assert!(node.skep(&["volume", "ls", "-q"]).ok().lines().any(|name| name == "data"));
+        let in_task = |service: &str, script: &str, expected: &str| {
+            wait_until(Duration::from_secs(90), &format!("a task of {service}"), || {
+                let name = swarm::containers(node).into_iter().find(|name| name.starts_with(&format!("{service}.")));
+                let read = inside(&name.ok_or("no container")?, script);
+                (read.stdout == expected).then_some(()).ok_or(read.to_string())
+            });
+        };
+        in_task("stored", "/busybox cat /from-image", "image data");
+        if self.has_stacks {
+            assert_eq!(node.skep(&["stack", "ls", "--format", "{{.Name}}"]).ok(), "shop");
+            in_task("shop_app", "/busybox cat /run/secrets/password", "sesame");
+        }
+    }
+}
+
+/// The binary under test with `mark` appended, which changes its checksum and nothing else.
+///
+/// # Errors
+/// It cannot be read.
+pub fn marked_binary(mark: &str) -> Result<Vec<u8>> {
+    Ok([fs::read(skep::binary()?)?, mark.as_bytes().to_vec()].concat())
+}
+
+/// Writes a release with one tarball, as `make dist` names it, and returns the tarball's path.
+///
+/// # Errors
+/// It cannot be written.
+pub fn write_release(directory: &Path, architecture: &str, binary: &[u8]) -> Result<PathBuf> {
+    fs::create_dir_all(directory)?;
+    let name = format!("skep-{}-linux-{architecture}", env!("CARGO_PKG_VERSION"));
+    let path = directory.join(format!("{name}.tar.gz"));
+    let mut archive = tar::Builder::new(GzEncoder::new(File::create(&path)?, Compression::none()));
+    for (file, content) in [("bin/skep", binary), ("share/doc/skep/THIRD-PARTY-NOTICES", b"notices")] {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o755);
+        archive.append_data(&mut header, format!("{name}/{file}"), content)?;
+    }
+    archive.into_inner()?.finish()?;
+    tool(&["sh", "-c", "cd \"$0\" && sha256sum *.tar.gz >SHA256SUMS", &directory.to_string_lossy()])?;
+    Ok(path)
+}

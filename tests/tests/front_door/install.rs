@@ -1,0 +1,190 @@
+//! `system install`, `system uninstall` and install.sh, on hosts without systemd or with its tools stubbed. `packages` has the
+//! real one.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use skep_tests::host::Host;
+use skep_tests::program::{self, run, tool};
+use skep_tests::releases::{marked_binary, write_release};
+use skep_tests::{Lab, leaks, skep, swarm, sweep, wait_until};
+
+const INSTALL_SH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/packaging/install.sh");
+
+#[test]
+fn a_staged_tree_is_complete_and_loses_the_files_of_an_earlier_version() {
+    let directory = tempfile::tempdir().unwrap();
+    let (destdir, local) = (directory.path().to_str().unwrap(), directory.path().join("usr/local"));
+    let stage = |flags: &[&str]| {
+        run(Command::new(skep::binary().unwrap()).args(["system", "install", "--destdir", destdir]).args(flags))
+            .unwrap()
+            .ok()
+    };
+    stage(&["--docker"]);
+    let manifest = local.join("share/skep/installed-files");
+    let listed = fs::read_to_string(&manifest).unwrap();
+    fs::write(&manifest, format!("{listed}/usr/local/bin/obsolete\n")).unwrap();
+    fs::write(local.join("bin/obsolete"), "").unwrap();
+    stage(&[]);
+    assert_eq!(fs::read_to_string(&manifest).unwrap(), listed);
+    assert!(!local.join("bin/obsolete").exists() && !directory.path().join("etc").exists());
+    for file in [
+        "bin/docker",
+        "share/man/man1/skep-run.1",
+        "share/bash-completion/completions/skep",
+        "lib/sysctl.d/90-skep.conf",
+    ] {
+        assert!(local.join(file).exists(), "{file}");
+    }
+    let mut verify = Command::new("systemd-analyze");
+    verify.args(["verify", "--man=no", "--recursive-errors=no"]);
+    for unit in fs::read_dir(local.join("lib/systemd/system")).unwrap().map(|entry| entry.unwrap().path()) {
+        let text = fs::read_to_string(&unit).unwrap();
+        fs::write(&unit, text.replace("/usr/local/bin", local.join("bin").to_str().unwrap())).unwrap();
+        verify.arg(unit);
+    }
+    let verified = run(&mut verify).unwrap();
+    assert!(verified.code == 0 && verified.stderr.is_empty(), "{verified}");
+}
+
+#[test]
+fn the_host_is_prepared_once_and_the_operators_settings_stay() {
+    let lab = Lab::without_images(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    let answers =
+        "case $* in --get-default-zone) echo work;; *--list-ports) echo 2377/tcp;; *is-active*) exit 3;; esac";
+    for name in ["systemctl", "modprobe", "systemd-sysctl", "firewall-cmd", "semanage", "restorecon"] {
+        program::script(
+            &host.path(&format!("/run/stubs/{name}")),
+            &format!("echo {name} \"$@\" >>/run/calls\n{answers}"),
+        )
+        .unwrap();
+    }
+    host.sh("mkdir -p /run/systemd/system && mount -t tmpfs fs /sys/fs && mkdir /sys/fs/selinux && touch /sys/fs/selinux/enforce").ok();
+    fs::write(
+        host.path("/etc/systemd/system/skep-agent.service"),
+        include_str!("../../fixtures/skep-agent-0.1.0.service"),
+    )
+    .unwrap();
+    fs::write(host.path("/etc/systemd/system/skep.service"), "# edited").unwrap();
+    let calls = |words: &str| {
+        let done = host.sh(&format!(
+            "rm -f /run/calls; PATH=/run/stubs:$PATH '{}' system {words}",
+            skep::binary().unwrap().display()
+        ));
+        assert_eq!(done.code, 0, "{done}");
+        (fs::read_to_string(host.path("/run/calls")).unwrap(), done.stderr)
+    };
+
+    let (first, warnings) = calls("install");
+    for call in [
+        "systemctl start skep-agent.service",
+        "modprobe --use-blacklist ip_vs",
+        "firewall-cmd --permanent --zone work --add-port=4789/udp",
+        "semanage fcontext --add --type container_runtime_exec_t /usr/local/bin/skep",
+    ] {
+        assert!(first.contains(call), "{call} is not in:\n{first}");
+    }
+    assert!(!first.contains("masquerade") && !first.contains("--add-port=2377"), "{first}");
+    assert!(!host.path("/etc/systemd/system/skep-agent.service").exists(), "the old unit would override the new one");
+    assert!(warnings.contains("/etc/systemd/system/skep.service overrides"), "{warnings}");
+
+    fs::write(host.path("/etc/skep/skep.env"), "SKEP_LOG=debug\r\n").unwrap();
+    let (second, _) = calls("install");
+    assert!(["enable ", "start", "firewall-cmd", "semanage"].iter().all(|word| !second.contains(word)), "{second}");
+    let (removal, _) = calls("uninstall --force");
+    assert!(removal.contains("--remove-port=4789/udp") && !removal.contains("--remove-port=2377"), "{removal}");
+    assert!(removal.contains("semanage fcontext --delete /usr/local/bin/skep"), "{removal}");
+    assert_eq!(fs::read_to_string(host.path("/etc/skep/skep.env")).unwrap(), "SKEP_LOG=debug\r\n");
+}
+
+#[test]
+fn uninstall_keeps_the_data_and_purge_leaves_nothing() {
+    let lab = Lab::new(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    let node = host.installed();
+    let footprint = || {
+        host.sh("ip -br link; nft list ruleset; find /etc /usr/local /run -not -type d | sort; cat /proc/sys/net/ipv4/ip_forward").ok()
+    };
+    let before = footprint();
+    host.node.skep(&["system", "install", "--docker"]).ok();
+    assert!(host.sh("docker --version").ok().starts_with("skep version"));
+    node.skep(&["network", "create", "local"]).ok();
+    let write = "echo precious >/data/file; exec sleep 1000";
+    node.skep(&[
+        "run",
+        "-d",
+        "--init",
+        "--restart",
+        "always",
+        "--network",
+        "local",
+        "-p",
+        "81:80",
+        "-v",
+        "data:/data",
+        "busybox",
+        "sh",
+        "-c",
+        write,
+    ])
+    .ok();
+    swarm::init(&node);
+    node.skep(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "nginx"]).ok();
+    swarm::wait_running(&node, "web", 1);
+
+    let refused = node.skep(&["system", "uninstall", "--purge"]);
+    assert!(refused.stdout.contains("DELETES") && refused.stdout.contains("volume data"), "{refused}");
+    refused.fails_saying(1, &["nothing was changed"]);
+    assert_eq!(swarm::containers(&node).len(), 2);
+    node.skep(&["system", "uninstall", "--force"]).ok();
+    wait_until(Duration::from_secs(20), "no leftovers", || {
+        let left = node.leftovers();
+        left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+    });
+    assert!(leaks::links(&node).is_empty());
+
+    host.node.skep(&["system", "install"]).ok();
+    assert_eq!(node.skep(&["run", "--rm", "-v", "data:/data", "busybox", "cat", "/data/file"]).ok(), "precious");
+    fs::write(node.root.join("notes.txt"), "not skep's").unwrap();
+    assert!(node.skep(&["system", "uninstall", "--purge", "--force"]).stderr.contains("notes.txt is not skep's"));
+    assert_eq!(footprint(), before);
+    assert_eq!(host.sh("find $SKEP_ROOT $SKEP_RUN_ROOT -mindepth 1 -printf '%P\\n'").ok(), "notes.txt");
+    let cgroup = node.cgroup_parent.trim_start_matches('/');
+    assert!(sweep::hierarchies().iter().all(|hierarchy| !hierarchy.join(cgroup).exists()));
+}
+
+#[test]
+fn the_script_installs_only_what_it_has_verified() {
+    let lab = Lab::without_images(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    let release = lab.directory().join("release");
+    let install = |from: &str| host.sh(&format!("sh '{INSTALL_SH}' --from '{from}'"));
+    let installed = || host.sh("tail -c 3 /usr/local/bin/skep").ok();
+    let directory = release.to_str().unwrap();
+
+    let other = write_release(&release, "aarch64", b"other").unwrap();
+    install(directory).fails_saying(1, &["no tarball for x86_64"]);
+    fs::remove_file(other).unwrap();
+    write_release(&release, "x86_64", &marked_binary("old").unwrap()).unwrap();
+    tool(&["sed", "-i", "s/$/\\r/", &format!("{directory}/SHA256SUMS")]).unwrap();
+    install(directory).ok();
+    assert!(installed() == "old" && host.path("/usr/local/share/doc/skep/THIRD-PARTY-NOTICES").exists());
+
+    let url = "http://127.0.0.1:8000";
+    install(url).fails_saying(1, &["cannot download"]);
+    host.sh(&format!("busybox httpd -p 127.0.0.1:8000 -h '{directory}' >/dev/null 2>&1")).ok();
+    let tarball = write_release(&release, "x86_64", b"\x7fELF but not for this machine").unwrap();
+    install(url).fails_saying(1, &["does not run on this machine"]);
+    fs::write(tarball, "damaged").unwrap();
+    install(url).fails_saying(1, &["wrong checksum"]);
+    write_release(&release, "x86_64", &marked_binary("new").unwrap()).unwrap();
+    host.sh("mount -o remount,size=$(($(df --output=used /usr/local | tail -n 1) + 1000))k /usr/local").ok();
+    install(url).fails_saying(1, &["cannot download", "KiB free"]);
+    install(directory).fails_saying(1, &["No space left"]);
+    assert_eq!(installed(), "old");
+    host.sh("mount -o remount,size=2g /usr/local").ok();
+    install(url).ok();
+    assert_eq!(installed(), "new");
+}

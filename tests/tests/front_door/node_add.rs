@@ -1,0 +1,78 @@
+//! `node add` against OpenSSH.
+
+use std::fs;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use skep_tests::api::finish;
+use skep_tests::host::Host;
+use skep_tests::program::{self, tool};
+use skep_tests::releases::write_release;
+use skep_tests::{Lab, swarm, wait_until};
+
+/// Starts sshd on the host for root and for the user `ops`. It ends with the lab.
+fn start_sshd(lab: &Lab, host: &Host) {
+    let (node, key) = (&host.node, lab.directory().join("key").display().to_string());
+    let settings = host.sh("env | grep -E '^(SKEP|CONTAINERS)_'").ok();
+    let config = format!(
+        "HostKey {key}\nAuthorizedKeysFile /etc/authorized_keys\nStrictModes no\nUsePAM no\nPidFile none\nSetEnv {}\n",
+        settings.replace('\n', " ")
+    );
+    fs::write(host.path("/etc/sshd_config"), config).unwrap();
+    fs::write(host.path("/etc/sudoers"), "Defaults env_keep += \"SKEP_* CONTAINERS_*\"\nops ALL=(ALL) NOPASSWD: ALL\n")
+        .unwrap();
+    let users = "root:*:0:0::/:/bin/sh\nsshd:*:990:990::/:/bin/false\nops:*:4242:4242::/:/bin/sh\n";
+    fs::write(host.path("/etc/passwd"), users).unwrap();
+    host.sh(&format!(
+        "chmod 440 /etc/sudoers; install -m 644 {key}.pub /etc/authorized_keys; rm -f /etc/shadow /etc/nsswitch.conf; mkdir /run/sshd"
+    ))
+    .ok();
+    program::start(&mut host.shell("exec /usr/sbin/sshd -D -f /etc/sshd_config")).unwrap();
+    let address = node.at(22);
+    wait_until(Duration::from_secs(30), "sshd", || {
+        node.namespace.inside(move || Ok(TcpStream::connect(address)?)).map_err(|error| error.to_string())
+    });
+}
+
+#[test]
+fn hosts_are_installed_and_joined_over_ssh() {
+    let lab = Lab::without_images(3).unwrap();
+    let (one, key) = (lab.node(1), lab.directory().join("key").display().to_string());
+    let hosts = [2, 3].map(|number| Host::new(&lab, number).unwrap());
+    tool(&["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", &key]).unwrap();
+    let identity = format!("IdentityFile={key}");
+    let add = |user: &str, host: &Host, flags: &[&str]| {
+        let destination = format!("ssh://{user}@{}", host.node.address);
+        let options = [
+            "-o",
+            &identity,
+            "-o",
+            "StrictHostKeyChecking=no",
+            "-o",
+            "UserKnownHostsFile=/dev/null",
+            "-o",
+            "BatchMode=yes",
+        ];
+        finish(one.command(&[&["node", "add"], &options[..], flags, &[&destination]].concat()).env("PATH", "/usr/bin"))
+    };
+    swarm::init(one);
+    add("root", &hosts[0], &[]).fails_saying(1, &["ssh cannot connect", "nothing was changed"]);
+    hosts.iter().for_each(|host| start_sshd(&lab, host));
+
+    let release = lab.directory().join("release");
+    write_release(&release, "aarch64", b"other").unwrap();
+    add("root", &hosts[0], &["--from", release.to_str().unwrap()]).fails_saying(1, &["no tarball for x86_64"]);
+    hosts[0].sh("mount -o remount,size=1m /usr/local").ok();
+    add("root", &hosts[0], &[]).fails_saying(1, &["No space left", "was not added"]);
+    assert_eq!(hosts[0].sh("ls -A /usr/local; mount -o remount,size=2g /usr/local").ok(), "");
+    assert_eq!(one.skep(&["swarm", "join-token", "ls", "-q"]).ok(), "", "the unused token is revoked");
+
+    assert!(add("root", &hosts[0], &[]).ok().contains("joined a swarm as a worker"));
+    assert!(add("ops", &hosts[1], &["--role", "manager"]).ok().contains("joined a swarm as a manager"));
+    for host in &hosts {
+        swarm::wait_status(one, &host.node.name, "Ready");
+        assert!(host.path("/usr/local/lib/systemd/system/skep-agent.service").exists());
+    }
+    assert!(add("root", &hosts[0], &[]).ok().contains("already a worker"));
+    add("root", &hosts[0], &["--role", "manager"]).fails_saying(1, &["node update --role manager node2"]);
+}

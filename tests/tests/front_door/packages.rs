@@ -1,0 +1,124 @@
+//! What `make dist` has written to target/dist, with the tools of Debian and RHEL.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use skep_tests::{Finished, program};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Runs a script in `directory`; `$V` is the version.
+fn sh_in(directory: &std::path::Path, script: &str) -> Finished {
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).current_dir(directory).env("V", VERSION).stdin(std::process::Stdio::null());
+    program::start(&mut command).unwrap().finish(Duration::from_secs(300)).unwrap()
+}
+
+/// Only in `make test-all`.
+mod extended {
+    use super::*;
+
+    fn sh(script: &str) -> Finished {
+        sh_in(&skep_tests::skep::target().join("dist"), script)
+    }
+
+    #[test]
+    fn lintian_and_rpmlint_find_nothing() {
+        sh("lintian --allow-root --fail-on error,warning *.deb").ok();
+        sh(concat!("rpmlint --strict --config ", env!("CARGO_MANIFEST_DIR"), "/../cli/packaging/rpmlint.toml *.rpm"))
+            .ok();
+    }
+
+    #[test]
+    fn the_rpm_is_for_rpm_4_14_and_installs_into_an_empty_root() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path().display();
+        // 8 is SHA-256. rpm 4.14 before RHEL 8.2 has no zstd.
+        let format = sh("rpm -qp --qf '%{PAYLOADCOMPRESSOR} %{FILEDIGESTALGO}' skep-$V-1.x86_64.rpm").ok();
+        assert_eq!(format, "xz 8");
+        // The scripts need a shell, which is all that an empty root lacks.
+        let shell =
+            "Name: sh\nVersion: 1\nRelease: 1\nSummary: s\nLicense: MIT\nProvides: /bin/sh\n%description\ns\n%files\n";
+        sh(&format!(
+            "cd {root}; printf '%s' '{shell}' >sh.spec; rpmbuild --quiet -bb --define '_topdir {root}/top' sh.spec; cd -
+             mkdir -p {root}/bin {root}/proc {root}/etc; cp /usr/bin/busybox {root}/bin/sh
+             unshare --mount sh -ec 'mount -t proc proc {root}/proc
+                 dnf -y --installroot {root} --releasever 8 --setopt reposdir=/dev/null install \
+                     {root}/top/RPMS/*/sh-*.rpm ./skep-$V-1.x86_64.rpm ./skep-docker-$V-1.noarch.rpm'"
+        ))
+        .ok();
+        assert_eq!(
+            sh(&format!("test -e {root}/etc/skep/skep.env; {root}/usr/bin/docker --version")).ok(),
+            format!("skep version {VERSION}")
+        );
+    }
+
+    #[test]
+    fn the_release_is_small_static_and_can_be_debugged() {
+        let unpacked = tempfile::tempdir().unwrap();
+        sh("sha256sum --check --quiet SHA256SUMS").ok();
+        sh(&format!("tar -xf skep-$V-linux-x86_64.tar.gz --strip-components=1 -C {0}; xz -dc skep-$V-linux-x86_64.debug.xz >{0}/bin/skep.debug", unpacked.path().display())).ok();
+        let inside = |script: &str| sh_in(unpacked.path(), script).ok();
+        assert!(inside("stat -c %s bin/skep").parse::<u64>().unwrap() <= 60_000_000);
+        let sections = inside("readelf --sections --segments --wide bin/skep");
+        assert!(
+            sections.contains(".eh_frame") && !sections.contains("INTERP") && !sections.contains(".debug_info"),
+            "{sections}"
+        );
+        let backtrace = inside("gdb -q -batch -ex 'catch syscall write' -ex run -ex bt --args bin/skep --version");
+        assert!(backtrace.contains("skep::main") && backtrace.contains("cli/src/main.rs:"), "{backtrace}");
+        let notices = inside("cat share/doc/skep/THIRD-PARTY-NOTICES");
+        assert!(
+            ["GNU C Library", "GNU LESSER GENERAL PUBLIC LICENSE", "openraft"]
+                .iter()
+                .all(|text| notices.contains(text))
+        );
+    }
+}
+
+/// Only in the virtual machine `packages`: Debian with systemd and firewalld, and the release in /dist.
+mod in_vm {
+    use super::*;
+
+    fn sh(script: &str) -> String {
+        sh_in(&PathBuf::from("/dist"), script).ok()
+    }
+
+    #[test]
+    fn the_deb_is_installed_upgraded_and_purged_under_systemd() {
+        let footprint = || {
+            sh("find /etc /usr /run /var/lib /sys/fs/cgroup -name '*skep*' -o -name docker.sock; ip -br link
+                firewall-cmd --list-ports; firewall-cmd --permanent --list-ports; firewall-cmd --get-active-zones; nft list tables")
+        };
+        let before = footprint();
+        sh("dpkg -i skep_$V-1_amd64.deb skep-docker_$V-1_all.deb");
+        sh(
+            "for unit in skep skep-agent skep-api.socket; do systemctl is-active $unit; systemctl is-enabled $unit; done",
+        );
+        assert_eq!(
+            sh("firewall-cmd --list-ports; sysctl -n fs.inotify.max_user_instances"),
+            "2377/tcp 7946/tcp 4789/udp\n8192"
+        );
+        assert_eq!(sh("curl -s --unix-socket /var/run/docker.sock http://d/_ping"), "OK");
+        sh(
+            "tar -c -C /usr bin/busybox | docker import - box; docker run -d --init --name app -p 80:80 -v data:/data box /bin/busybox sleep 9999",
+        );
+        let container = || sh("skep inspect -f '{{.State.Pid}}' app");
+        let agent = || sh("systemctl show --value -p MainPID skep-agent");
+        let (process, first_agent) = (container(), agent());
+
+        sh("echo SKEP_LOG=debug >/etc/skep/skep.env; dpkg -i skep_$V-1_amd64.deb");
+        let second_agent = agent();
+        assert_ne!(second_agent, first_agent, "the agent of a host that is no manager is restarted");
+        sh("skep swarm init --advertise-addr 192.0.2.1; dpkg -i skep_$V-1_amd64.deb");
+        assert_eq!((container(), agent()), (process.clone(), second_agent));
+        sh(
+            "until skep node ls | grep 'restart pending'; do sleep 1; done; skep swarm upgrade --from /dist; systemctl restart skep-agent",
+        );
+        assert_eq!((container(), sh("cat /etc/skep/skep.env")), (process, "SKEP_LOG=debug".to_owned()));
+
+        assert!(sh("dpkg --purge skep-docker skep").contains("volume data"));
+        assert_eq!(footprint(), before);
+    }
+}

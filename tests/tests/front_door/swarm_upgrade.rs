@@ -1,0 +1,93 @@
+//! `swarm upgrade`, on nodes that each have an installation of their own.
+
+use std::fs;
+use std::time::Duration;
+
+use skep_tests::host::{Host, INSTALLED};
+use skep_tests::releases::{marked_binary, write_release};
+use skep_tests::swarm::{self, wait_running};
+use skep_tests::{Lab, wait_until};
+
+use crate::upgrade::processes;
+
+/// A swarm of installed binaries.
+fn form(nodes: u8, managers: usize) -> (Vec<Host>, Lab) {
+    let mut lab = Lab::new(nodes).unwrap().patient();
+    let hosts: Vec<Host> = (1..=nodes).map(|number| Host::new(&lab, number.into()).unwrap()).collect();
+    hosts.iter().for_each(|host| drop(host.node.skep(&["system", "install"]).ok()));
+    lab.nodes = hosts.iter().map(Host::installed).collect();
+    swarm::form(&lab, managers);
+    (hosts, lab)
+}
+
+fn runs_new_binary(host: &Host) -> bool {
+    let agent = host.node.agents()[0];
+    fs::read(format!("/proc/{agent}/exe")).unwrap().ends_with(b"new")
+}
+
+#[test]
+fn a_swarm_is_upgraded_under_load_without_a_failed_request_or_a_restarted_task() {
+    let (hosts, lab) = form(4, 3);
+    let (asked, release) = (lab.node(2), lab.directory().join("release"));
+    write_release(&release, "x86_64", &marked_binary("new").unwrap()).unwrap();
+    asked.skep(&["service", "create", "-d", "--name", "web", "--replicas", "4", "-p", "8080:80", "nginx"]).ok();
+    wait_running(asked, "web", 4);
+    swarm::wait_answers(&lab, 8080, 4);
+    let before = processes(&lab, "web.");
+    let upgrade =
+        |flags: &[&str]| asked.skep(&[&["swarm", "upgrade", "--from", release.to_str().unwrap()], flags].concat());
+
+    let plan = upgrade(&["--dry-run"]).ok();
+    let roles: Vec<&str> = plan.lines().skip(1).map(|line| line.split_whitespace().nth(1).unwrap()).collect();
+    assert_eq!(roles, ["worker", "manager", "manager", "leader"], "{plan}");
+    assert!(!hosts.iter().any(runs_new_binary) && !asked.root.join("upgrade-snapshots").exists());
+
+    let output = swarm::visited(&lab, 8080, || upgrade(&[]).ok());
+    assert!(hosts.iter().all(runs_new_binary), "{output}");
+    assert_eq!(processes(&lab, "web."), before);
+    let snapshot = output.lines().find_map(|line| line.strip_prefix("Saved a snapshot of the swarm: ")).unwrap();
+    asked.skep(&["swarm", "snapshot", "inspect", snapshot]).ok();
+    assert_eq!(upgrade(&[]).ok().matches("up to date").count(), 4);
+}
+
+#[test]
+fn a_failed_upgrade_leaves_the_old_version_running_and_can_be_run_again() {
+    let (hosts, lab) = form(2, 1);
+    let (manager, worker, release) = (lab.node(1), &hosts[1], lab.directory().join("release"));
+    let upgrade = || manager.skep(&["swarm", "upgrade", "--from", release.to_str().unwrap()]);
+    let new = marked_binary("new").unwrap();
+    let mut for_arm = new[..4096].to_vec();
+    for_arm[18] = 183;
+
+    let tarball = write_release(&release, "x86_64", &for_arm).unwrap();
+    upgrade().fails_saying(1, &["wrong architecture", "aarch64"]);
+    fs::write(&tarball, "damaged").unwrap();
+    upgrade().fails_saying(1, &["wrong checksum"]);
+    write_release(&release, "x86_64", &new).unwrap();
+
+    let reject = "table inet test { chain input { type filter hook input priority 0; tcp dport 7946 reject; }; }";
+    worker.node.namespace.tool(&["nft", reject]).unwrap();
+    upgrade().fails_saying(1, &["cannot reach node node2", "nothing was changed"]);
+    worker.node.namespace.tool(&["nft", "delete table inet test"]).unwrap();
+
+    worker.sh("mount -o remount,size=$(($(df --output=used /usr/local | tail -n 1) + 1000))k /usr/local").ok();
+    upgrade().fails_saying(1, &["stopped at node2", "No space left"]);
+    assert!(!hosts.iter().any(runs_new_binary));
+    assert_eq!(worker.sh("ls -A /usr/local/bin").ok(), "skep");
+    worker.sh("mount -o remount,size=2g /usr/local").ok();
+
+    // As a package manager would replace it.
+    fs::write(worker.path("/usr/local/bin/next"), &new).unwrap();
+    worker.sh(&format!("chmod 755 /usr/local/bin/next && mv /usr/local/bin/next {INSTALLED}")).ok();
+    wait_until(Duration::from_secs(90), "a pending restart", || {
+        let listed = manager.skep(&["node", "ls"]).ok();
+        listed
+            .lines()
+            .any(|line| line.contains("node2") && line.ends_with("(restart pending)"))
+            .then_some(())
+            .ok_or(listed)
+    });
+    assert!(upgrade().ok().contains("restart the agent into"));
+    assert!(hosts.iter().all(runs_new_binary));
+    assert!(!manager.skep(&["node", "ls"]).ok().contains("pending"));
+}
