@@ -111,7 +111,7 @@ bench: deps-bench build ## against docker, podman, crun and runc; a part: make b
 # For the features of Linux 5.4, and socket mediation, which that list lacks: without it, `deny network alg` is dropped silently.
 apparmor-profile: ## recompile the profile of containers, with Debian's package apparmor
 	mkdir -p "$(TARGET)"
-	{ cat /etc/apparmor.d/abi/kernel-5.4-vanilla; grep -A2 '^network_v8' /etc/apparmor.d/abi/3.0; } >"$(TARGET)/apparmor-features"
+	{ grep -A2 '^network_v8' /etc/apparmor.d/abi/3.0; cat /etc/apparmor.d/abi/kernel-5.4-vanilla; } >"$(TARGET)/apparmor-features"
 	apparmor_parser --config-file=/dev/null --skip-cache --skip-kernel-load --kernel-features "$(TARGET)/apparmor-features" \
 		--ofile runtime/src/kernel/lsm/docker-default.bin runtime/src/kernel/lsm/docker-default
 

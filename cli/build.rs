@@ -4,7 +4,7 @@
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     // Only for this target does rustc link with lld; GNU ld has no such option.
-    let is_x86_64 = |name| std::env::var(name).is_ok_and(|triple| triple == "x86_64-unknown-linux-gnu");
+    let is_x86_64 = |name| std::env::var(name).is_ok_and(|triple| triple.starts_with("x86_64"));
     if is_x86_64("TARGET") && is_x86_64("HOST") {
         println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
     }

@@ -64,7 +64,11 @@ pub(crate) fn found(
             let description = NodeDescription::default();
             let mut first = bootstrap::first_objects(caller, authority.clone(), request, description, surroundings)?;
             let others = managers.iter().skip(1);
-            first.actions.extend(others.map(|(_, it)| create(ca::new_node(it, NodeAvailability::Active))));
+            // With a description, as after their first session: the first manager could not be demoted otherwise.
+            let description = Some(NodeDescription::default());
+            let node =
+                |caller| Node { description: description.clone(), ..ca::new_node(caller, NodeAvailability::Active) };
+            first.actions.extend(others.map(|(_, it)| create(node(it))));
             bootstrap::save(&files.bootstrap(), &files.disk_key(), &first)?;
         }
     }

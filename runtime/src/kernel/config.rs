@@ -59,7 +59,7 @@ pub struct KernelConfig {
     /// Paths the container can only read. See [`default_read_only_paths`].
     #[serde(default)]
     pub read_only_paths: Vec<String>,
-    /// The system call filter.
+    /// The system call filter. The default one is ignored when `privileged`.
     #[serde(default)]
     pub seccomp: Seccomp,
     /// What else confines its programs, where the kernel has AppArmor.

@@ -301,10 +301,12 @@ impl Runtime {
             shm: self.shared_memory(record)?,
             masked_paths,
             read_only_paths,
-            seccomp: security.seccomp.unwrap_or(match config.privileged {
-                true => Seccomp::Unconfined,
-                false => Seccomp::Default,
-            }),
+            seccomp: match (security.seccomp, config.privileged) {
+                (Some(Seccomp::Default), true) => kernel::seccomp::builtin()?,
+                (Some(profile), _) => profile,
+                (None, true) => Seccomp::Unconfined,
+                (None, false) => Seccomp::Default,
+            },
             apparmor: security.apparmor.unwrap_or(match config.privileged {
                 true => AppArmor::Unconfined,
                 false => AppArmor::Default,

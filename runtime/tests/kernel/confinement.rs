@@ -232,7 +232,7 @@ fn privileged_gets_what_the_host_has(lab: &Lab) {
     // A single executed process of a container that is not.
     let running = sleeper(lab);
     let outcome = running.exec_with(process(&["sh", "-c", "grep -E '^(CapEff|Seccomp):' /proc/self/status"]), true, "");
-    assert_eq!(outcome.text(), format!("CapEff:\t{bounding}\nSeccomp:\t0"));
+    assert_eq!(outcome.text(), format!("CapEff:\t{bounding}\nSeccomp:\t2"));
     running.stop();
 }
 

@@ -44,6 +44,8 @@ fn an_explicit_seccomp_profile_applies_to_privileged_containers() {
     node.skep(&["run", "--rm", "--privileged", "busybox", "chown", "1", "/tmp"]).ok();
     node.skep(&["run", "--rm", "--privileged", "--security-opt", &option, "busybox", "chown", "1", "/tmp"])
         .fails_saying(1, &["not permitted"]);
+    let builtin = ["run", "--rm", "--privileged", "--security-opt", "seccomp=builtin", "busybox"];
+    node.skep(&[&builtin[..], &["grep", "Seccomp:.2", "/proc/self/status"]].concat()).ok();
     node.skep(&["run", "-d", "--name", "app", "--security-opt", &option, "busybox", "sleep", "1000"]).ok();
     node.skep(&["exec", "--privileged", "app", "chown", "1", "/tmp"]).fails_saying(1, &["not permitted"]);
 }

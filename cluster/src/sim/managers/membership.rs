@@ -30,7 +30,7 @@ impl Swarm {
     }
 
     /// Asks the leader for a role change, as `node promote` and `node demote` do. Returns whether it was accepted.
-    pub(super) async fn set_role(&self, machine: &Machine, role: NodeRole) -> bool {
+    async fn set_role(&self, machine: &Machine, role: NodeRole) -> bool {
         let Some((at, running)) = self.leader() else { return false };
         let mut client = ControlClient::new(Socket { running, caller: at.caller.clone() });
         let id = machine.caller.node_id.to_string();
@@ -46,16 +46,22 @@ impl Swarm {
         matches!(self.clock.limit(Duration::from_secs(2), update).await, Ok(Some(_)))
     }
 
+    /// Repeats [`Self::set_role`] until it is accepted: messages get lost, and a demotion waits until it costs no quorum.
+    async fn insist_on_role(&self, machine: &Machine, role: NodeRole) -> Result<(), String> {
+        for _ in 0..180 {
+            if self.set_role(machine, role).await {
+                return Ok(());
+            }
+            self.clock.sleep(Duration::from_secs(1)).await;
+        }
+        Err(format!("{} cannot be made a {role:?}", machine.caller.node_id))
+    }
+
     /// Demotes the last node, so that there is one to promote.
     pub(super) async fn begin_with_a_worker(&self) -> Result<(), String> {
         self.shared.roles_change.send_replace(true);
         let last = self.machines.last().ok_or("there are no nodes")?;
-        for _ in 0..20 {
-            if self.set_role(last, NodeRole::Worker).await {
-                break;
-            }
-            self.clock.sleep(Duration::from_secs(1)).await;
-        }
+        self.insist_on_role(last, NodeRole::Worker).await?;
         self.wait("one node is a worker", |all| all.len() < self.machines.len() && has_all_managers(all)).await
     }
 
@@ -95,9 +101,10 @@ mod tests {
         let pass = async |seconds| swarm.clock.sleep(Duration::from_secs(seconds)).await;
 
         isolate(c);
-        assert!(swarm.set_role(d, NodeRole::Manager).await);
-        pass(30).await;
-        assert!(swarm.set_role(a, NodeRole::Worker).await);
+        swarm.insist_on_role(d, NodeRole::Manager).await.unwrap();
+        let votes = |running: Running| super::super::voters(&[running]) == 4;
+        swarm.wait("d votes", |_| runs(d).is_some_and(votes)).await.unwrap();
+        swarm.insist_on_role(a, NodeRole::Worker).await.unwrap();
         swarm.wait("a is a worker", |_| runs(a).is_none() && (leads(b) || leads(d))).await.unwrap();
         for _ in 0..30 {
             if leads(b) {

@@ -19,12 +19,21 @@ pub(crate) use agent::Agent;
 /// Docker's default profile, written down as data.
 const DEFAULT: &str = include_str!("default.json");
 
-/// The filter for a process of a container. Privileges select the profile's rules for all capabilities; they do not turn it off.
+/// The default profile as one that was asked for, which applies to a privileged container too.
+pub(crate) fn builtin() -> Result<Seccomp> {
+    serde_json::from_str(DEFAULT).map(Seccomp::Profile).map_err(|error| invalid(error.to_string()))
+}
+
+/// The filter for a process of a container. A privileged container has no default profile; otherwise privileges select the
+/// profile's rules for all capabilities.
 pub(crate) fn container_filter(
     container: &KernelConfig,
     process: &Process,
     privileged: bool,
 ) -> Result<Option<Vec<FilterInstruction>>> {
+    if container.privileged && container.seccomp == Seccomp::Default {
+        return Ok(None);
+    }
     let all = ["ALL".to_owned()];
     filter(&container.seccomp, if privileged { &all } else { &process.capabilities }, &container.filter_dir)
 }
