@@ -46,7 +46,7 @@ build: compiler ## a static binary, without link-time optimisation
 	$(BUILD) -p skep-cli
 	@ls -l "$(RELEASE)"
 
-dist: compiler ## deb, rpm, tarball and checksums in target/dist; for one architecture: make dist ARCHES=x86_64
+dist: compiler ## deb, rpm, tarball and checksums in target/packages; for one architecture: make dist ARCHES=x86_64
 	@.ci/deps dist
 	$(TOOLS) cli/packaging/dist
 

@@ -5,6 +5,7 @@ Release: 1
 Summary: The docker command and socket for skep
 License: Apache-2.0
 BuildArch: noarch
+Group: System Environment/Base
 AutoReqProv: no
 Requires: skep
 Conflicts: docker, docker-ce, docker-ce-cli, docker-cli, moby-engine, podman-docker

@@ -4,6 +4,7 @@ Version: %{skep_version}
 Release: 1
 Summary: Daemonless container runtime and swarm orchestrator
 License: Apache-2.0 AND LGPL-2.1-or-later AND MIT
+Group: System Environment/Base
 AutoReqProv: no
 Recommends: ca-certificates
 Recommends: (container-selinux if selinux-policy)

@@ -1,4 +1,4 @@
-//! What `make dist` has written to target/dist, with the tools of Debian and RHEL.
+//! What `make dist` has written to target/packages, with the tools of Debian and RHEL.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,7 +20,7 @@ mod extended {
     use super::*;
 
     fn sh(script: &str) -> Finished {
-        sh_in(&skep_tests::skep::target().join("dist"), script)
+        sh_in(&skep_tests::skep::target().join("packages"), script)
     }
 
     #[test]
@@ -77,12 +77,12 @@ mod extended {
     }
 }
 
-/// Only in the virtual machine `packages`: Debian with systemd and firewalld, and the release in /dist.
+/// Only in the virtual machine `packages`: Debian with systemd and firewalld, and the release in /packages.
 mod in_vm {
     use super::*;
 
     fn sh(script: &str) -> String {
-        sh_in(&PathBuf::from("/dist"), script).ok()
+        sh_in(&PathBuf::from("/packages"), script).ok()
     }
 
     #[test]
@@ -114,7 +114,7 @@ mod in_vm {
         sh("skep swarm init --advertise-addr 192.0.2.1; dpkg -i skep_$V-1_amd64.deb");
         assert_eq!((container(), agent()), (process.clone(), second_agent));
         sh(
-            "until skep node ls | grep 'restart pending'; do sleep 1; done; skep swarm upgrade --from /dist; systemctl restart skep-agent",
+            "until skep node ls | grep 'restart pending'; do sleep 1; done; skep swarm upgrade --from /packages; systemctl restart skep-agent",
         );
         assert_eq!((container(), sh("cat /etc/skep/skep.env")), (process, "SKEP_LOG=debug".to_owned()));
 

@@ -23,7 +23,7 @@ pub(crate) fn run_with_systemd(kernel: &Kernel, ram_disk: &Path, minimal: &Path,
     let tree = bootstrap(minimal, "systemd", &["--variant=apt", &format!("--include={packages}")])?;
     fs::create_dir_all(tree.join("lib/modules"))?;
     copy(&kernel.modules, &tree.join("lib/modules"))?;
-    for source in [minimal.join("tests"), minimal.join("images"), target()?.join("dist")] {
+    for source in [minimal.join("tests"), minimal.join("images"), target()?.join("packages")] {
         copy(&source, &tree)?;
     }
     let units = tree.join("etc/systemd/system");
@@ -49,7 +49,7 @@ pub(crate) fn run_on_aarch64(minimal: &Path, machine: &Machine) -> Result<()> {
     let tree = bootstrap(minimal, "aarch64", &["--variant=extract", "--architectures=arm64", &packages])?;
     let (root, kernel) = (tree.display().to_string(), Kernel::at(&tree)?);
     tool(&["depmod", "-b", &root, &kernel.version])?;
-    let package = target()?.join(format!("dist/skep_{}-1_arm64.deb", env!("CARGO_PKG_VERSION")));
+    let package = target()?.join(format!("packages/skep_{}-1_arm64.deb", env!("CARGO_PKG_VERSION")));
     tool(&["dpkg-deb", "--extract", &package.to_string_lossy(), &root])?;
     for directory in ["dev", "proc", "root", "run", "sys", "tests", "tmp", "var/tmp"] {
         fs::create_dir_all(tree.join(directory))?;

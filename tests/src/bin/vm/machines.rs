@@ -79,7 +79,7 @@ const TUTORIAL: &str = "swarm::the_tutorial";
 pub(crate) enum System {
     /// Busybox, with the programs of the lab copied from this machine.
     Minimal,
-    /// Debian with systemd and firewalld, and the release in /dist.
+    /// Debian with systemd and firewalld, and the release in /packages.
     Systemd,
     /// Debian's programs for arm64, and skep from the release's package.
     Aarch64,
@@ -145,7 +145,7 @@ fn all() -> Vec<Machine> {
     let packages = Machine::new("packages")
         .shell(&slow)
         .tests(&[DOOR], &["packages::in_vm::"])
-        .shell("dpkg -i /dist/skep_*_amd64.deb || result=$?")
+        .shell("dpkg -i /packages/skep_*_amd64.deb || result=$?")
         .tests(&[DOOR], &[TUTORIAL]);
     let v1 = Machine::new("cgroup-v1").tests(&[DOOR], &["oci_cases::in_vm::cases_for_cgroup_v1"]);
     vec![
