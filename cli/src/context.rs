@@ -89,10 +89,9 @@ pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> 
     to_end(tokio::runtime::Builder::new_multi_thread().worker_threads(2), future)
 }
 
-/// As [`block_on`], for what does one thing after the other: no thread is started for its connections, or for its looks at
-/// files.
+/// As [`block_on`], for what does one thing after the other: no thread is started for its connections.
 pub(crate) fn block_on_here<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
-    skep_common::alone::alone(|| to_end(&mut tokio::runtime::Builder::new_current_thread(), future))
+    to_end(&mut tokio::runtime::Builder::new_current_thread(), future)
 }
 
 /// Runs the agent to its end. What it has to compute or to wait for is done aside, on all processors; its async threads only pass

@@ -21,15 +21,12 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     result
 }
 
-/// Does on another thread what blocks for a moment, unless this one has nothing else to do. What has begun goes on to its end,
+/// Does on another thread what blocks for a moment. What has begun goes on to its end,
 /// whoever is interested.
 ///
 /// # Errors
 /// Those of the work.
 pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    if skep_common::alone::is_alone() {
-        return work();
-    }
     match spawn_blocking(work).await {
         Ok(done) => done,
         Err(_) => Err(Error::new(ErrorKind::Internal, "the operation did not come to its end")),
@@ -87,13 +84,5 @@ mod tests {
         };
         let (looked, another) = tokio::join!(join_all(looks), another);
         assert!(looked.iter().all(Result::is_ok) && another.is_ok());
-    }
-
-    #[test]
-    fn only_who_is_alone_blocks_his_own_thread() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let own = std::thread::current().id();
-        let is_here = || runtime.block_on(aside(move || Ok(std::thread::current().id() == own))).unwrap();
-        assert_eq!([is_here(), skep_common::alone::alone(is_here), is_here()], [false, true, false]);
     }
 }

@@ -2,7 +2,6 @@
 
 mod attachments;
 mod blobs;
-mod company;
 mod container;
 mod converged;
 mod events;
@@ -86,7 +85,6 @@ pub(crate) struct ControlService {
     surroundings: Surroundings,
     streams: Arc<Streams>,
     writing: Arc<tokio::sync::Mutex<writing::Writing>>,
-    company: company::Company,
     /// Something was submitted, and nobody waits for what becomes of it.
     left: Arc<tokio::sync::Notify>,
     /// Taken after `writing` by calls that give out addresses or ports.
@@ -115,7 +113,6 @@ impl ControlService {
             surroundings,
             streams,
             writing: Arc::default(),
-            company: company::Company::default(),
             left: Arc::default(),
             giving: Turn::default(),
             stop,

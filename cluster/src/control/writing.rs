@@ -148,7 +148,7 @@ impl ControlService {
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
         let gives = need == Need::Turn;
-        let (request_id, _writer) = (request::next_change(), self.company.enter());
+        let request_id = request::next_change();
         let mut decide = |view: &View| {
             if let Some(answer) = view.answer(&request_id).and_then(request::read) {
                 tracing::info!(request_id, "the request came again: it has been carried out");
@@ -195,10 +195,8 @@ impl ControlService {
                     result
                 }
             };
-            let gathered = self.company.gather(1 + round.transaction.also.len(), self.surroundings.clock.as_ref());
             // Who waits for the lock now is in the round before this call has it again.
             drop(writing);
-            gathered.await;
             match self.outcome(&members).await {
                 Ok(version) => {
                     tracing::debug!(version, "committed");
@@ -296,10 +294,7 @@ impl ControlService {
             writing.turn = turn.or(writing.turn.take());
             let transaction = round.transaction.clone();
             // Where this call ends here, the others of the round submit it again, and it counts once.
-            let begun = self.surroundings.clock.instant();
             let outcome = self.submit(&mut writing.unsettled, transaction).await;
-            let now = self.surroundings.clock.instant();
-            self.company.committed(now.saturating_duration_since(begun), now);
             // Nobody else writes an outcome: whoever does holds the lock.
             let _ = members.outcome.set(outcome);
         }

@@ -7,7 +7,6 @@ pub(crate) mod access;
 mod address;
 mod codec;
 mod complaints;
-mod corked;
 pub(crate) mod https;
 mod identity;
 mod managers;

@@ -15,7 +15,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::corked::Corked;
 use super::tls::MANAGER_NAME;
 use super::{CALL_WINDOW, CONNECTION_WINDOW, Tls, WireError};
 use crate::api::GetRootCaRequest;
@@ -155,7 +154,7 @@ fn lazy(
         let ((target, config), clock) = (way(target), clock.clone());
         async move {
             match clock.limit(limit, connect(target, config, MANAGER_NAME, 1)).await {
-                Ok(result) => result.map(Corked::new).map(TokioIo::new),
+                Ok(result) => result.map(TokioIo::new),
                 Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{target} did not answer in time"))),
             }
         }

@@ -1,21 +1,13 @@
-//! A thread whose async runtime has one thing to do. What blocks there keeps nobody waiting, and need not be handed to another
-//! thread: to wake that one, and to be woken by it, takes longer than a look at a few files.
+//! Deprecated: blocking work always runs on another thread.
 
-use std::cell::Cell;
-
-thread_local! {
-    static IS_ALONE: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs `work`, during which [`is_alone`] holds on this thread.
+/// Runs `work`.
+#[deprecated(note = "it has no effect: call the closure")]
 pub fn alone<T>(work: impl FnOnce() -> T) -> T {
-    let before = IS_ALONE.replace(true);
-    let done = work();
-    IS_ALONE.set(before);
-    done
+    work()
 }
 
-/// Whether this thread may block, although it runs a future.
+/// Always false.
+#[deprecated(note = "an async thread must never block")]
 pub fn is_alone() -> bool {
-    IS_ALONE.get()
+    false
 }
