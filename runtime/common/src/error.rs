@@ -5,6 +5,9 @@ use std::fmt;
 /// How the error of a task ends that has ended with its machine. Managers know it by these words, also from nodes of other releases.
 pub const MACHINE_WENT_DOWN: &str = "stopped: its machine went down";
 
+/// The same for a task that its shim has stopped because its lease was not renewed.
+pub const LEASE_EXPIRED: &str = "stopped: nobody has said in time that it may go on";
+
 /// The kind of a failure. Callers branch on it, never on the words of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ErrorKind {

@@ -93,6 +93,15 @@ pub fn parse_binary_size(text: &str) -> Result<i64, SizeError> {
     if size >= i64::MAX as f64 { Err(invalid()) } else { Ok(size as i64) }
 }
 
+/// At most so many characters, the last one `…` when there were more.
+pub fn ellipsis(text: &str, limit: usize) -> String {
+    if text.chars().count() <= limit {
+        return text.to_owned();
+    }
+    let kept: String = text.chars().take(limit.saturating_sub(1)).collect();
+    format!("{kept}…")
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

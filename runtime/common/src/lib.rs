@@ -8,6 +8,7 @@
 pub mod alone;
 mod architecture;
 pub mod at_once;
+pub mod daemon_json;
 pub mod dbus;
 pub mod duration;
 pub mod error;
@@ -26,6 +27,7 @@ pub mod programs;
 pub mod resolv_conf;
 pub mod signal;
 pub mod sockets;
+pub mod suggest;
 pub mod template;
 pub mod tls;
 pub mod words;

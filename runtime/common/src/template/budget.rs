@@ -104,6 +104,11 @@ pub(super) fn add(template: Template, bytes: usize) -> Template {
             if let [Item::List(words), separator, ..] = items {
                 on_join(words.len().saturating_mul(weight(separator)))?;
             }
+            // In a service's templates, Docker has `join SEPARATOR WORD…`.
+            if let [separator @ Item::String(_), words @ ..] = items {
+                on_join(words.iter().map(|word| weight(word).saturating_add(weight(separator))).sum())?;
+                return functions::join(&[Item::List(words.iter().cloned().collect()), separator.clone()]);
+            }
             functions::join(items)
         })
         .func("printf", move |items| {
