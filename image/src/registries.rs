@@ -1,9 +1,9 @@
-//! `registries.conf`: where the images of a registry are really fetched from. Pure but for reading files.
+//! Maps image names to registry endpoints: mirrors, rewritten locations, insecure and blocked registries.
 //!
-//! Format: containers-registries.conf(5), version 2. The file named by CONTAINERS_REGISTRIES_CONF, or
-//! `/etc/containers/registries.conf` and then `/etc/containers/registries.conf.d/*.conf` in order of name,
-//! each replacing the entries with the same prefix. Short names are always docker.io's here, as docker
-//! reads them, so `unqualified-search-registries` is accepted and has no effect.
+//! Reads both formats of containers-registries.conf(5). Later files replace entries with the same prefix. Docker's `daemon.json`
+//! applies where they have no entry. Short names always belong to docker.io, as in Docker, so search lists have no effect.
+
+mod docker;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,6 +14,7 @@ use serde::Deserialize;
 use skep_common::ErrorKind;
 use thiserror::Error;
 
+use self::docker::DockerSettings;
 use crate::environment::Environment;
 use crate::reference::{DEFAULT_DOMAIN, Reference};
 
@@ -43,7 +44,7 @@ pub enum RegistriesError {
         #[source]
         source: Box<toml::de::Error>,
     },
-    /// A file is in the format of version 1.
+    /// No longer returned: version 1 is read too.
     #[error(
         "the registries configuration {path} is in the old version 1 format ([registries.…]): \
          write [[registry]] entries instead, see containers-registries.conf(5)"
@@ -86,7 +87,7 @@ pub enum Scheme {
 /// One place to ask for a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Name and port that are connected to.
+    /// Name and port that are connected to, followed by the base path if a mirror's URL has one.
     pub host: String,
     /// The registry's name, as credentials are kept for it.
     pub registry: String,
@@ -102,6 +103,7 @@ pub struct Endpoint {
 #[derive(Debug, Clone, Default)]
 pub struct Registries {
     entries: BTreeMap<String, Entry>,
+    docker: DockerSettings,
 }
 
 #[derive(Debug, Clone)]
@@ -126,10 +128,25 @@ struct Mirror {
 struct WireFile {
     #[serde(default)]
     registry: Vec<WireEntry>,
-    registries: Option<toml::Value>,
+    #[serde(default)]
+    registries: WireVersion1,
 }
 
-#[derive(Deserialize)]
+/// `[registries.insecure]` and `[registries.block]`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WireVersion1 {
+    insecure: WireList,
+    block: WireList,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WireList {
+    registries: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct WireEntry {
     prefix: Option<String>,
@@ -173,16 +190,24 @@ impl Registries {
     /// # Errors
     /// If a file cannot be read or understood.
     pub fn for_environment(environment: &Environment) -> Result<Registries, RegistriesError> {
-        match environment.registries_file.clone() {
-            Some(path) => {
-                let mut registries = Registries::default();
-                let text = fs::read_to_string(&path);
-                let text = text.map_err(|source| RegistriesError::Read { path: path.clone(), source })?;
-                registries.add(&path, &text)?;
-                Ok(registries)
-            }
-            None => Registries::load(Path::new(SYSTEM_FILE), Path::new(SYSTEM_DIRECTORY)),
+        let mut registries = Registries::default();
+        let user = environment.containers_directory();
+        let user_file = user.as_ref().map(|user| user.join("registries.conf")).filter(|file| file.exists());
+        let user_directory = user.map(|user| user.join("registries.conf.d"));
+        match (&environment.registries_file, user_file) {
+            (Some(path), _) => registries.add_file(path)?,
+            // A user's own file replaces all of the system's.
+            (None, Some(file)) => registries.add_file(&file)?,
+            (None, None) => registries = Registries::load(Path::new(SYSTEM_FILE), Path::new(SYSTEM_DIRECTORY))?,
         }
+        if let (None, Some(directory)) = (&environment.registries_file, user_directory) {
+            // A service may have a HOME that it cannot enter.
+            if directory.exists() {
+                registries.add_directory(&directory)?;
+            }
+        }
+        registries.docker = DockerSettings::read()?;
+        Ok(registries)
     }
 
     /// Reads one file and all `*.conf` of a directory, where they exist.
@@ -190,28 +215,31 @@ impl Registries {
     /// # Errors
     /// If one exists and cannot be read or understood.
     pub fn load(file: &Path, directory: &Path) -> Result<Registries, RegistriesError> {
-        let failed = |path: &Path, source| RegistriesError::Read { path: path.into(), source };
-        let mut files = vec![file.to_owned()];
-        match fs::read_dir(directory) {
-            Ok(entries) => {
-                for entry in entries {
-                    files.push(entry.map_err(|source| failed(directory, source))?.path());
-                }
-                files[1..].sort();
-                files.retain(|path| path == file || path.extension().is_some_and(|extension| extension == "conf"));
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(failed(directory, error)),
-        }
         let mut registries = Registries::default();
-        for path in files {
-            match fs::read_to_string(&path) {
-                Ok(text) => registries.add(&path, &text)?,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(failed(&path, error)),
-            }
-        }
+        ignore_missing(registries.add_file(file))?;
+        ignore_missing(registries.add_directory(directory))?;
         Ok(registries)
+    }
+
+    fn add_file(&mut self, path: &Path) -> Result<(), RegistriesError> {
+        let bytes = fs::read(path).map_err(|source| RegistriesError::Read { path: path.into(), source })?;
+        // Names are ASCII, so another encoding can only be in comments.
+        self.add(path, &String::from_utf8_lossy(&bytes))
+    }
+
+    fn add_directory(&mut self, directory: &Path) -> Result<(), RegistriesError> {
+        let listed = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        let mut files: Vec<PathBuf> =
+            listed.map_err(|source| RegistriesError::Read { path: directory.into(), source })?;
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "conf"));
+        files.sort();
+        files.iter().try_for_each(|path| ignore_missing(self.add_file(path)))
+    }
+
+    /// The mirrors and insecure registries of `daemon.json` as a `registries.conf`, for programs that only read that format.
+    #[must_use]
+    pub fn docker_settings_as_conf(&self) -> String {
+        self.docker.as_conf(|prefix| self.entries.contains_key(prefix))
     }
 
     /// Adds the entries of one file's text.
@@ -221,10 +249,14 @@ impl Registries {
     pub fn add(&mut self, path: &Path, text: &str) -> Result<(), RegistriesError> {
         let malformed = |source| RegistriesError::Malformed { path: path.into(), source: Box::new(source) };
         let wire: WireFile = toml::from_str(text).map_err(malformed)?;
-        if wire.registries.is_some() {
-            return Err(RegistriesError::Version1 { path: path.into() });
-        }
-        for entry in wire.registry {
+        let WireVersion1 { insecure, block } = wire.registries;
+        let old = insecure.registries.iter().chain(&block.registries).map(|name| WireEntry {
+            location: Some(name.clone()),
+            insecure: insecure.registries.contains(name),
+            blocked: block.registries.contains(name),
+            ..WireEntry::default()
+        });
+        for entry in old.chain(wire.registry) {
             let (prefix, entry) = Entry::check(path, entry)?;
             self.entries.insert(prefix, entry);
         }
@@ -240,7 +272,7 @@ impl Registries {
             let mirrors = entry.mirrors.iter().map(|mirror| (&mirror.location, mirror.insecure));
             mirrors.chain([(&entry.location, entry.insecure)]).any(|(place, insecure)| insecure && is_it(place))
         });
-        endpoint(registry, insecure || is_loopback(registry), false)
+        endpoint(registry, insecure || self.docker.is_insecure(registry), false)
     }
 
     /// Where to ask for an image, in order: mirrors, then the place itself.
@@ -254,7 +286,9 @@ impl Registries {
             Some((prefix.trim_start_matches('*').len(), matched, prefix, entry))
         });
         let Some((_, matched, prefix, entry)) = matching.max_by_key(|(length, ..)| *length) else {
-            return Ok(endpoint(&name, is_loopback(reference.domain()), false));
+            let mut endpoints = self.docker.mirrors_of(reference);
+            endpoints.extend(endpoint(&name, self.docker.is_insecure(reference.domain()), false));
+            return Ok(endpoints);
         };
         if entry.blocked {
             let (prefix, path) = (prefix.clone(), entry.file.clone());
@@ -332,11 +366,11 @@ fn matched_bytes(prefix: &str, reference: &Reference) -> Option<usize> {
     complete.then_some(prefix.len())
 }
 
-/// The endpoints of one place: an insecure one is asked without TLS, then with TLS unchecked.
+/// The endpoints of one place: an insecure one is tried with unverified TLS first, so that passwords are encrypted if possible.
 fn endpoint(location: &str, insecure: bool, is_mirror: bool) -> Vec<Endpoint> {
     let (registry, repository) = location.split_once('/').unwrap_or((location, ""));
     let host = if registry == DEFAULT_DOMAIN { DOCKER_HUB } else { registry };
-    let schemes: &[Scheme] = if insecure { &[Scheme::Http, Scheme::HttpsUnverified] } else { &[Scheme::Https] };
+    let schemes: &[Scheme] = if insecure { &[Scheme::HttpsUnverified, Scheme::Http] } else { &[Scheme::Https] };
     let make = |scheme: &Scheme| Endpoint {
         host: host.into(),
         registry: registry.into(),
@@ -347,13 +381,11 @@ fn endpoint(location: &str, insecure: bool, is_mirror: bool) -> Vec<Endpoint> {
     schemes.iter().map(make).collect()
 }
 
-/// Docker talks to registries on the machine itself without TLS.
-fn is_loopback(domain: &str) -> bool {
-    let host = match domain.strip_prefix('[') {
-        Some(rest) => rest.split(']').next().unwrap_or_default(),
-        None => domain.split(':').next().unwrap_or_default(),
-    };
-    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+fn ignore_missing(result: Result<(), RegistriesError>) -> Result<(), RegistriesError> {
+    match result {
+        Err(RegistriesError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 #[cfg(test)]
@@ -384,8 +416,8 @@ mod tests {
     fn without_an_entry_the_registry_itself_is_asked() {
         check("", "nginx", &["https://registry-1.docker.io/library/nginx"]);
         check("", "quay.io/a/b", &["https://quay.io/a/b"]);
-        check("", "localhost:5000/a", &["http://localhost:5000/a", "unverified://localhost:5000/a"]);
-        check("", "[::1]:5000/a", &["http://[::1]:5000/a", "unverified://[::1]:5000/a"]);
+        check("", "localhost:5000/a", &["unverified://localhost:5000/a", "http://localhost:5000/a"]);
+        check("", "[::1]:5000/a", &["unverified://[::1]:5000/a", "http://[::1]:5000/a"]);
         check("unqualified-search-registries = ['docker.io']", "a.io/b", &["https://a.io/b"]);
     }
 
@@ -415,7 +447,7 @@ mod tests {
             insecure = true
             pull-from-mirror = "digest-only"
         "#;
-        let real = ["http://10.0.0.1:5000/library/nginx", "unverified://10.0.0.1:5000/library/nginx"];
+        let real = ["unverified://10.0.0.1:5000/library/nginx", "http://10.0.0.1:5000/library/nginx"];
         check(text, "nginx", &["https://mirror.local/hub/library/nginx", real[0], real[1]]);
         let digest = crate::digest::Digest::of(b"");
         check(
@@ -423,8 +455,8 @@ mod tests {
             &format!("nginx@{digest}"),
             &[
                 "https://mirror.local/hub/library/nginx",
-                "http://10.0.0.2:5000/library/nginx",
                 "unverified://10.0.0.2:5000/library/nginx",
+                "http://10.0.0.2:5000/library/nginx",
                 real[0],
                 real[1],
             ],
@@ -468,7 +500,7 @@ mod tests {
             endpoints.into_iter().map(|endpoint| (endpoint.host, endpoint.scheme)).collect()
         };
         let place = "10.0.0.1:5000".to_owned();
-        assert_eq!(shown("10.0.0.1:5000"), [(place.clone(), Scheme::Http), (place, Scheme::HttpsUnverified)]);
+        assert_eq!(shown("10.0.0.1:5000"), [(place.clone(), Scheme::HttpsUnverified), (place, Scheme::Http)]);
         assert_eq!(shown("docker.io"), [(DOCKER_HUB.to_owned(), Scheme::Https)]);
         assert_eq!(shown("m.io"), [("m.io".to_owned(), Scheme::Https)]);
     }
@@ -478,14 +510,35 @@ mod tests {
         check(
             "[[registry]]\nprefix='*.b.io'\ninsecure=true",
             "x.b.io/a",
-            &["http://x.b.io/a", "unverified://x.b.io/a"],
+            &["unverified://x.b.io/a", "http://x.b.io/a"],
         );
+    }
+
+    #[test]
+    fn version_1_lists_insecure_and_blocked_registries() {
+        let text = "[registries.search]\nregistries=['a.io']\n[registries.insecure]\nregistries=['b.io']\n\
+                    [registries.block]\nregistries=['c.io']";
+        check(text, "nginx", &["https://registry-1.docker.io/library/nginx"]);
+        check(text, "b.io/x", &["unverified://b.io/x", "http://b.io/x"]);
+        assert!(registries(text).unwrap().endpoints(&"c.io/x".parse().unwrap()).is_err());
+    }
+
+    #[test]
+    fn a_users_own_files_are_read() {
+        let home = tempfile::tempdir().unwrap();
+        let directory = home.path().join(".config/containers");
+        fs::create_dir_all(directory.join("registries.conf.d")).unwrap();
+        fs::write(directory.join("registries.conf"), b"# f\xfcr\n[[registry]]\nprefix='a.io'\nlocation='one'").unwrap();
+        fs::write(directory.join("registries.conf.d/b.conf"), "[[registry]]\nprefix='b.io'\nlocation='two'").unwrap();
+        let environment = Environment { home: Some(home.path().into()), ..Environment::default() };
+        let registries = Registries::for_environment(&environment).unwrap();
+        let host = |name: &str| registries.endpoints(&name.parse().unwrap()).unwrap()[0].host.clone();
+        assert_eq!([host("a.io/x"), host("b.io/x")], ["one", "two"]);
     }
 
     #[test]
     fn bad_files_are_refused_with_a_remedy() {
         let message = |text| registries(text).unwrap_err().to_string();
-        assert!(message("[registries.search]\nregistries=['docker.io']").contains("version 1 format"));
         assert!(message("[[registry]]").contains("neither a prefix nor a location"));
         assert!(message("[[registry]]\nlocation='http://x'").contains("has a scheme"));
         assert!(message("[[registry]]\nprefix='a.*.b'\nlocation='x'").contains("only at its beginning"));

@@ -56,7 +56,8 @@ pub enum PolicyError {
     /// The policy wants what cannot be checked.
     #[error(
         "{reference} cannot be pulled: the signature policy {path} demands {demand} (in {place}), which skep cannot check: \
-         use sigstoreSigned with a public key (keyPath)"
+         replace that entry with sigstoreSigned and a public key (keyPath), \
+         or with [{{\"type\": \"insecureAcceptAnything\"}}] to pull these images unverified, as Docker does"
     )]
     NotSupported {
         /// As the user wrote it.

@@ -146,7 +146,7 @@ fn what_cannot_be_checked_is_refused_by_its_name_where_it_counts() {
         let error = demands_of(demand.clone(), "a.io/app").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotSupported);
         assert!(error.to_string().contains(&format!("demands {name}")), "{error}");
-        assert!(error.to_string().contains("use sigstoreSigned with a public key (keyPath)"), "{error}");
+        assert!(error.to_string().contains("with sigstoreSigned and a public key (keyPath)"), "{error}");
     }
     let elsewhere =
         json!({"default": [{"type": "insecureAcceptAnything"}], "transports": {"docker": {"b.io": [gpg, fulcio]}}});

@@ -218,6 +218,7 @@ impl RegistryError {
             RegistryError::Unauthorized { .. } => ErrorKind::Unauthenticated,
             RegistryError::Redirect { .. } => ErrorKind::Forbidden,
             RegistryError::Challenge { .. } => ErrorKind::NotSupported,
+            RegistryError::Status { status: 404, .. } => ErrorKind::NotFound,
             RegistryError::Status { .. } if self.is_retryable() => ErrorKind::Unavailable,
             RegistryError::Certificate { .. }
             | RegistryError::NotTls { .. }
@@ -262,10 +263,50 @@ impl RegistryError {
     /// How much a reader learns from it, to choose among the errors of several endpoints.
     pub(super) fn weight(&self) -> u8 {
         match self {
-            RegistryError::Refused { .. } | RegistryError::Unreachable { .. } | RegistryError::NotTls { .. } => 0,
-            RegistryError::Timeout { .. } | RegistryError::Broken { .. } => 1,
-            _ => 2,
+            RegistryError::NotTls { .. } => 0,
+            RegistryError::Refused { .. } | RegistryError::Unreachable { .. } => 1,
+            RegistryError::Timeout { .. } | RegistryError::Broken { .. } => 2,
+            _ => 3,
         }
+    }
+
+    /// The same error with text appended. One without room for text is about what a single endpoint sent, and stays as it is.
+    pub(super) fn with_suffix(mut self, suffix: &str) -> RegistryError {
+        match &mut self {
+            RegistryError::Refused { host } => {
+                return RegistryError::Unreachable {
+                    host: host.clone(),
+                    reason: format!("connection refused{suffix}"),
+                };
+            }
+            RegistryError::Timeout { host, .. } => {
+                return RegistryError::Unreachable { host: host.clone(), reason: format!("timed out{suffix}") };
+            }
+            RegistryError::NotTls { host } => {
+                return RegistryError::Client {
+                    host: host.clone(),
+                    reason: format!("it does not speak https{suffix}"),
+                };
+            }
+            RegistryError::Unreachable { reason: text, .. }
+            | RegistryError::Broken { reason: text, .. }
+            | RegistryError::Certificate { reason: text, .. }
+            | RegistryError::Challenge { reason: text, .. }
+            | RegistryError::Client { reason: text, .. }
+            | RegistryError::Status { request: text, .. }
+            | RegistryError::TooManyRequests { detail: text, .. }
+            | RegistryError::ManifestUnknown { detail: text, .. }
+            | RegistryError::NameUnknown { detail: text, .. }
+            | RegistryError::Denied { detail: text, .. }
+            | RegistryError::PushDenied { detail: text, .. }
+            | RegistryError::Unauthorized { detail: text, .. } => text.push_str(suffix),
+            RegistryError::Redirect { .. }
+            | RegistryError::TooLarge { .. }
+            | RegistryError::WrongDigest { .. }
+            | RegistryError::WrongSize { .. }
+            | RegistryError::Truncated { .. } => {}
+        }
+        self
     }
 
     /// From an error of the HTTP client.

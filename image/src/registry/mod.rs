@@ -1,12 +1,14 @@
 //! The registry protocol (distribution-spec), as much of it as pulling and pushing need.
 //!
-//! Requests are sent with reqwest rather than with oci-client's `Client`, of which only the document types
-//! (`manifest`) serve here: that client reads manifests of any size into memory, follows redirects wherever they
-//! lead, and hides the headers by which a registry asks for patience.
+//! Requests are sent with reqwest, and oci-client supplies the document types. `tests/registry/oci_client.rs` shows why its
+//! `Client` is not used.
 
 mod challenge;
 mod error;
+mod failover;
 mod outgoing;
+mod proxy;
+mod redirect;
 mod resolver;
 mod search;
 mod settings;
@@ -24,7 +26,6 @@ pub(crate) use tls::files_ending;
 pub(crate) use transport::{Pace, Place, Transport};
 pub(crate) use upload::{Receiver, Upload};
 
-use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -38,16 +39,19 @@ use crate::digest::Digest;
 use crate::manifest::{ACCEPTED, Descriptor, MANIFEST_BYTES_MAX};
 use crate::reference::Reference;
 use crate::registries::Endpoint;
+use failover::{Failover, Health};
 use transport::{Answer, Refusal};
 
 const DIGEST_HEADER: &str = "docker-content-digest";
 /// A connection that breaks again and again is given up after so many, even if each brings a little.
 const BLOB_ATTEMPTS_MAX: u32 = 50;
 
-/// One repository and all the places that may have it, the first that answered in front.
+/// One repository and all the endpoints that may have it.
 pub(crate) struct Repository {
     reference: Reference,
     transports: Vec<Transport>,
+    /// For each of `transports`.
+    health: Mutex<Vec<Health>>,
     /// Why credentials may be missing, for the error of a refusal.
     hint: Option<String>,
     /// What the user may want to know although it was overcome.
@@ -81,35 +85,54 @@ impl Repository {
             let credentials = credentials(&endpoint);
             Transport::new(endpoint, credentials, settings)
         };
+        let health = Mutex::new(vec![Health::Untried; endpoints.len()]);
         let transports = endpoints.into_iter().map(make).collect::<Result<_, _>>()?;
-        Ok(Repository { reference: reference.clone(), transports, hint, notes: Mutex::default() })
+        Ok(Repository { reference: reference.clone(), transports, health, hint, notes: Mutex::default() })
     }
 
     /// The digest that a tag stands for, without fetching it; `None` if the registry does not say, as some do not know HEAD.
     pub(crate) async fn head(&self, target: Target<'_>) -> Result<Option<Digest>, RegistryError> {
-        let headers = accept();
-        let path = |transport: &Transport| manifest_path(transport, target);
-        let response = match self.ask(Method::HEAD, path, &headers, Some(target)).await {
-            Ok((_, response)) => response,
-            // GET tells whether there is really nothing, and in the registry's own words.
-            Err(
-                RegistryError::Status { status: 405 | 501, .. }
-                | RegistryError::ManifestUnknown { .. }
-                | RegistryError::NameUnknown { .. },
-            ) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let digest = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        Ok(digest)
+        let mut failover = Failover::new(self);
+        while let Some(transport) = failover.next_endpoint() {
+            let path = manifest_path(transport, target);
+            let result = match self.request(transport, Method::HEAD, &path, &accept(), Some(target)).await {
+                // GET tells whether there is really nothing, and in the registry's own words.
+                Err(
+                    RegistryError::Status { status: 405 | 501, .. }
+                    | RegistryError::ManifestUnknown { .. }
+                    | RegistryError::NameUnknown { .. },
+                ) => return Ok(None),
+                result => result,
+            };
+            if let Some(response) = failover.record(result) {
+                return Ok(response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()));
+            }
+        }
+        Err(failover.into_error())
     }
 
     /// A manifest's bytes and digest, verified.
     pub(crate) async fn manifest(&self, target: Target<'_>) -> Result<(Digest, Vec<u8>), RegistryError> {
-        let headers = accept();
-        let path = |transport: &Transport| manifest_path(transport, target);
-        let (transport, response) = self.ask(Method::GET, path, &headers, Some(target)).await?;
+        let mut failover = Failover::new(self);
+        while let Some(transport) = failover.next_endpoint() {
+            if let Some(manifest) = failover.record(self.manifest_at(transport, target).await) {
+                return Ok(manifest);
+            }
+        }
+        Err(failover.into_error())
+    }
+
+    async fn manifest_at(&self, transport: &Transport, target: Target<'_>) -> Result<(Digest, Vec<u8>), RegistryError> {
+        let path = manifest_path(transport, target);
+        let response = self.request(transport, Method::GET, &path, &accept(), Some(target)).await?;
         let stated = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         let bytes = transport.body(response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
+        let lacks_version =
+            || !serde_json::from_slice(&bytes).is_ok_and(|it: serde_json::Value| it.get("schemaVersion").is_some());
+        if bytes.trim_ascii_start().starts_with(b"<") || (transport.endpoint.is_mirror && lacks_version()) {
+            let (detail, request) = (" with a page that is not a manifest".to_owned(), format!("GET /v2/{path}"));
+            return Err(RegistryError::Status { host: transport.host(), request, status: 200, detail });
+        }
         let expected = match target {
             Target::Digest(digest) => Some(*digest),
             Target::Tag(_) | Target::Referrers(_) => stated,
@@ -130,8 +153,24 @@ impl Repository {
         what: &'static str,
         bytes_max: u64,
     ) -> Result<Vec<u8>, RegistryError> {
-        let path = |transport: &Transport| blob_path(transport, &blob.digest);
-        let (transport, response) = self.ask(Method::GET, path, &HeaderMap::new(), None).await?;
+        let mut failover = Failover::new(self);
+        while let Some(transport) = failover.next_endpoint() {
+            if let Some(bytes) = failover.record(self.small_blob_at(transport, blob, what, bytes_max).await) {
+                return Ok(bytes);
+            }
+        }
+        Err(failover.into_error())
+    }
+
+    async fn small_blob_at(
+        &self,
+        transport: &Transport,
+        blob: &Descriptor,
+        what: &'static str,
+        bytes_max: u64,
+    ) -> Result<Vec<u8>, RegistryError> {
+        let path = blob_path(transport, &blob.digest);
+        let response = self.request(transport, Method::GET, &path, &HeaderMap::new(), None).await?;
         let host = transport.host();
         if blob.size > bytes_max {
             return Err(RegistryError::TooLarge { host, what, bytes_max });
@@ -159,34 +198,46 @@ impl Repository {
         mut progress: impl FnMut(BlobEvent),
     ) -> Result<String, RegistryError> {
         let mut received = 0;
-        let mut last: Option<RegistryError> = None;
-        for transport in &self.transports {
-            let mut without_progress = 0;
-            for attempt in 1.. {
-                let before = received;
-                let mut sink = Sink { sender: &sender, received: &mut received, progress: &mut progress };
-                match self.blob_part(transport, blob, &mut sink).await {
-                    Ok(()) => return Ok(transport.host()),
-                    // Only its end was not said. Whether it is what it has to be, the receiver finds out.
-                    Err(error) if received > before && received == blob.size && error.is_retryable() => {
-                        return Ok(transport.host());
-                    }
-                    Err(error) => {
-                        without_progress = if received > before { 1 } else { without_progress + 1 };
-                        let hopeless = !error.is_retryable() || matches!(error, RegistryError::Refused { .. });
-                        tracing::debug!(%error, blob = %blob.digest, received, "blob broke off");
-                        last = Some(better(last, error));
-                        if hopeless || without_progress >= transport.timeouts.attempts || attempt >= BLOB_ATTEMPTS_MAX {
-                            break;
-                        }
-                    }
-                }
-                let wait = transport.timeouts.back_off(without_progress);
-                progress(BlobEvent::Retrying(wait));
-                sleep(wait).await;
+        let mut sink = Sink { sender: &sender, received: &mut received, progress: &mut progress };
+        let mut failover = Failover::new(self);
+        while let Some(transport) = failover.next_endpoint() {
+            if failover.record(self.stream_blob_at(transport, blob, &mut sink).await).is_some() {
+                return Ok(transport.host());
             }
         }
-        Err(last.unwrap_or_else(|| self.nowhere()))
+        Err(failover.into_error())
+    }
+
+    async fn stream_blob_at<F: FnMut(BlobEvent)>(
+        &self,
+        transport: &Transport,
+        blob: &Descriptor,
+        sink: &mut Sink<'_, F>,
+    ) -> Result<(), RegistryError> {
+        let (mut attempt, mut without_progress, mut last) = (0, 0, None);
+        loop {
+            let before = *sink.received;
+            let Err(error) = self.blob_part(transport, blob, sink).await else { return Ok(()) };
+            let has_progressed = *sink.received > before;
+            // Only the end of the body is missing. The receiver verifies the digest.
+            if has_progressed && *sink.received == blob.size && error.is_retryable() {
+                return Ok(());
+            }
+            attempt += 1;
+            without_progress = if has_progressed { 1 } else { without_progress + 1 };
+            // The transport has retried these already.
+            let is_unreachable = !has_progressed && transport.is_unreachable(&error);
+            let hopeless = is_unreachable || !error.is_retryable();
+            tracing::debug!(%error, blob = %blob.digest, received = *sink.received, "blob download failed");
+            let error = better(last.take(), error);
+            if hopeless || without_progress >= transport.timeouts.attempts || attempt >= BLOB_ATTEMPTS_MAX {
+                return Err(error);
+            }
+            last = Some(error);
+            let wait = transport.timeouts.back_off(without_progress);
+            (sink.progress)(BlobEvent::Retrying(wait));
+            sleep(wait).await;
+        }
     }
 
     /// One connection's worth of a blob.
@@ -259,29 +310,31 @@ impl Repository {
         headers: &HeaderMap,
         target: Option<Target<'_>>,
     ) -> Result<(&Transport, Response), RegistryError> {
-        let mut answered = BTreeSet::new();
-        let mut last: Option<RegistryError> = None;
-        for transport in &self.transports {
-            // The second scheme of an insecure place is for when the first is not spoken there.
-            if answered.contains(&transport.endpoint.host) {
-                continue;
+        let mut failover = Failover::new(self);
+        while let Some(transport) = failover.next_endpoint() {
+            let result = self.request(transport, method.clone(), &path(transport), headers, target).await;
+            if let Some(response) = failover.record(result) {
+                return Ok((transport, response));
             }
-            let error = match transport.request(method.clone(), &path(transport), headers).await {
-                Ok(Answer::Good(response)) => return Ok((transport, response)),
-                Ok(Answer::Refused(refusal)) => self.explain(transport, refusal, target),
-                Err(RegistryError::Unauthorized { detail, .. }) => self.denied(detail),
-                Err(error) => error,
-            };
-            if error.is_answer() {
-                answered.insert(transport.endpoint.host.clone());
-            }
-            if transport.endpoint.is_mirror {
-                tracing::info!(mirror = %transport.endpoint.host, %error, "mirror could not be used");
-                self.note(format!("mirror {}: {error}", transport.endpoint.host));
-            }
-            last = Some(better(last, error));
         }
-        Err(last.unwrap_or_else(|| self.nowhere()))
+        Err(failover.into_error())
+    }
+
+    /// One request to one endpoint, with refusals in Docker's words.
+    async fn request(
+        &self,
+        transport: &Transport,
+        method: Method,
+        path: &str,
+        headers: &HeaderMap,
+        target: Option<Target<'_>>,
+    ) -> Result<Response, RegistryError> {
+        match transport.request(method, path, headers).await {
+            Ok(Answer::Good(response)) => Ok(response),
+            Ok(Answer::Refused(refusal)) => Err(self.explain(transport, refusal, target)),
+            Err(RegistryError::Unauthorized { detail, .. }) => Err(self.denied(detail)),
+            Err(error) => Err(error),
+        }
     }
 
     fn note(&self, note: String) {

@@ -10,8 +10,10 @@ use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::{Either, select};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use reqwest::dns::{Addrs, Resolve, Resolving};
@@ -22,6 +24,7 @@ use tokio::time::timeout;
 
 const ATTEMPTS: usize = 2;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const AAAA_TIMEOUT: Duration = Duration::from_secs(1);
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
 /// Resolves names with the files of this machine.
@@ -177,10 +180,28 @@ fn addresses_in_hosts(hosts: &str, name: &str) -> Vec<IpAddr> {
 
 /// All addresses of a name, IPv4 first. None is an answer too.
 async fn ask(servers: &[SocketAddr], name: &str) -> io::Result<Vec<IpAddr>> {
-    let (four, six) = tokio::join!(query(servers, name, RecordType::A), query(servers, name, RecordType::AAAA));
+    let (four, six) = (pin!(query(servers, name, RecordType::A)), pin!(query(servers, name, RecordType::AAAA)));
+    let (four, six) = match select(four, six).await {
+        Either::Left((four, six)) => {
+            let six = second_answer(&four, six).await;
+            (four, six)
+        }
+        Either::Right((six, four)) => (four.await, six),
+    };
     match (four, six) {
         (Err(error), Err(_)) => Err(error),
         (four, six) => Ok(four.unwrap_or_default().into_iter().chain(six.unwrap_or_default()).collect()),
+    }
+}
+
+/// Some name servers drop AAAA queries, so IPv4 addresses wait only briefly for that answer.
+async fn second_answer(
+    first: &io::Result<Vec<IpAddr>>,
+    second: impl Future<Output = io::Result<Vec<IpAddr>>>,
+) -> io::Result<Vec<IpAddr>> {
+    match first {
+        Ok(addresses) if !addresses.is_empty() => timeout(AAAA_TIMEOUT, second).await.unwrap_or(Ok(Vec::new())),
+        _ => second.await,
     }
 }
 

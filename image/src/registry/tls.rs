@@ -1,6 +1,7 @@
-//! Whom to trust: the system's certificate authorities, and those kept for one registry.
+//! TLS client configuration: the system's certificate authorities, and those kept for one registry.
 //!
-//! The bundle of the settings, or the first of the system's that exists, or Mozilla's list as compiled in. For HOST also every
+//! Trusts the bundle of the settings, or the first system bundle that exists, or else Mozilla's list as compiled in. As in Go, the
+//! files in `SSL_CERT_DIR` or the system's certificate directories count too. For HOST also every
 //! `*.crt` in `/etc/containers/certs.d/HOST` and `/etc/docker/certs.d/HOST`, and from there a client
 //! certificate `*.cert` with its `*.key` (containers-certs.d(5)), which is shown to HOST and to nobody that it names.
 
@@ -8,22 +9,26 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use skep_common::tls::AnyServer;
 
 use super::settings::RegistrySettings;
 
-const BUNDLES: [&str; 4] = [
+const BUNDLES: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/pki/tls/cacert.pem",
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
+const DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
 
 /// A client's TLS configuration that believes the system's certificate authorities and those in these files, or everybody if
 /// it is not to `verify`, and is known by a certificate with its key.
@@ -65,32 +70,96 @@ fn verifier(
     verify: bool,
 ) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let signatures = AnyServer::new(Arc::new(ring::default_provider()));
-    Ok(match verify {
-        false => Arc::new(signatures),
-        true if authorities.is_empty() => {
-            if let Some(path) = bundle {
-                fs::File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
-            }
-            Arc::new(System { signatures, bundle: bundle.map(Path::to_owned), read: OnceLock::new() })
+    if !verify {
+        return Ok(Arc::new(signatures));
+    }
+    if let Some(path) = bundle {
+        fs::File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    }
+    let mut own = Vec::new();
+    for path in authorities {
+        for certificate in certificates(path)? {
+            RootCertStore::empty().add(certificate.clone()).map_err(|error| format!("{}: {error}", path.display()))?;
+            own.push(certificate);
         }
-        true => trusting(roots(bundle, authorities)?)?,
-    })
+    }
+    let bundle = bundle.map(Path::to_owned);
+    Ok(Arc::new(System { signatures, bundle, own, bundled: OnceLock::new(), scattered: OnceLock::new() }))
 }
 
-fn trusting(roots: RootCertStore) -> Result<Arc<WebPkiServerVerifier>, String> {
-    let builder = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
-    builder.build().map_err(|error| error.to_string())
+/// Trusted certificates.
+#[derive(Debug)]
+struct Trust {
+    certificates: Vec<CertificateDer<'static>>,
+    verifier: Arc<WebPkiServerVerifier>,
 }
 
-/// Believes the system's authorities, which are read when the first server shows a certificate: there are more than a hundred,
-/// and most of a registry's places are never spoken to, or not over TLS.
+impl Trust {
+    fn new(certificates: Vec<CertificateDer<'static>>, with_built_in: bool) -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        // Bundles contain old certificates that cannot be parsed.
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        if with_built_in {
+            roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+        }
+        let builder = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
+        Ok(Self { certificates, verifier: builder.build().map_err(|error| error.to_string())? })
+    }
+
+    fn verify(
+        &self,
+        server: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if !self.certificates.iter().any(|trusted| trusted.as_ref() == server.as_ref()) {
+            return self.verifier.verify_server_cert(server, intermediates, name, &[], now);
+        }
+        // The server's own certificate is trusted. `openssl req -x509` marks it as a CA, which webpki refuses for a server.
+        verify_server_name(&ParsedCertificate::try_from(server)?, name)?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(server).map_err(|_| CertificateError::BadEncoding)?;
+        match now.as_secs().cast_signed() {
+            now if now < parsed.validity().not_before.timestamp() => Err(CertificateError::NotValidYet.into()),
+            now if now > parsed.validity().not_after.timestamp() => Err(CertificateError::Expired.into()),
+            _ => Ok(ServerCertVerified::assertion()),
+        }
+    }
+}
+
+/// Reads the system's authorities when the first server shows a certificate: there are over a hundred, and most endpoints are
+/// never contacted.
 #[derive(Debug)]
 struct System {
-    /// Checks that the server has the key of its certificate, whoever has made that.
+    /// Checks that the server has the key of its certificate.
     signatures: AnyServer,
-    /// Where they are, if not in the usual place.
+    /// Replaces the system's bundle and directories.
     bundle: Option<PathBuf>,
-    read: OnceLock<Result<Arc<WebPkiServerVerifier>, String>>,
+    /// The authorities of this host.
+    own: Vec<CertificateDer<'static>>,
+    /// Those and the bundle.
+    bundled: OnceLock<Result<Trust, String>>,
+    /// The certificate directories, which are read only if `bundled` refuses a server.
+    scattered: OnceLock<Option<Trust>>,
+}
+
+impl System {
+    fn read_bundle(&self) -> Result<Trust, String> {
+        let bundle = self.bundle.clone().or_else(|| BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()));
+        let bundled = bundle.map(|path| certificates(&path)).transpose()?.unwrap_or_default();
+        let with_built_in = bundled.is_empty();
+        Trust::new([bundled, self.own.clone()].concat(), with_built_in)
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "TLS libraries take this variable from the process")]
+    fn read_directories(&self) -> Option<Trust> {
+        let named = std::env::var_os("SSL_CERT_DIR").filter(|value| !value.is_empty());
+        let directories = named.or_else(|| self.bundle.is_none().then(|| DIRECTORIES.into()))?;
+        let entries =
+            std::env::split_paths(&directories).filter_map(|path| fs::read_dir(path).ok()).flatten().flatten();
+        let files = entries.map(|entry| entry.path()).filter(|path| path.is_file());
+        Trust::new(files.filter_map(|path| certificates(&path).ok()).flatten().collect(), false).ok()
+    }
 }
 
 impl ServerCertVerifier for System {
@@ -99,12 +168,15 @@ impl ServerCertVerifier for System {
         own: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let read = self.read.get_or_init(|| trusting(roots(self.bundle.as_deref(), &[])?));
-        let verifier = read.as_ref().map_err(|reason| rustls::Error::General(reason.clone()))?;
-        verifier.verify_server_cert(own, intermediates, name, ocsp_response, now)
+        let bundled = self.bundled.get_or_init(|| self.read_bundle());
+        let bundled = bundled.as_ref().map_err(|reason| rustls::Error::General(reason.clone()))?;
+        bundled.verify(own, intermediates, name, now).or_else(|error| {
+            let scattered = self.scattered.get_or_init(|| self.read_directories()).as_ref();
+            scattered.and_then(|trust| trust.verify(own, intermediates, name, now).ok()).ok_or(error)
+        })
     }
 
     fn verify_tls12_signature(
@@ -141,25 +213,6 @@ fn configure(verifier: Arc<dyn ServerCertVerifier>, identity: Option<(&Path, &Pa
     builder.with_client_auth_cert(certificates(certificate)?, private).map_err(|error| error.to_string())
 }
 
-fn roots(bundle: Option<&Path>, authorities: &[PathBuf]) -> Result<RootCertStore, String> {
-    let mut store = RootCertStore::empty();
-    let bundle = bundle.map(Path::to_owned);
-    let bundle = bundle.or_else(|| BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()));
-    if let Some(bundle) = bundle {
-        // Bundles contain old certificates that are no use; the others count.
-        store.add_parsable_certificates(certificates(&bundle)?);
-    }
-    if store.is_empty() {
-        store.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
-    }
-    for path in authorities {
-        for certificate in certificates(path)? {
-            store.add(certificate).map_err(|error| format!("{}: {error}", path.display()))?;
-        }
-    }
-    Ok(store)
-}
-
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     read.map_err(|error| format!("{}: {error}", path.display()))
@@ -193,6 +246,26 @@ mod tests {
     fn a_configuration_is_made_with_and_without_files() {
         assert!(for_host("a.io", &settings(vec!["/nonexistent".into()]), true).is_ok());
         assert!(for_host("a.io", &settings(Vec::new()), false).is_ok());
+    }
+
+    #[test]
+    fn a_self_signed_ca_certificate_serves_for_its_name_and_dates() {
+        let mut parameters = rcgen::CertificateParams::new(["a.io".to_owned()]).unwrap();
+        parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        (parameters.not_before, parameters.not_after) =
+            (rcgen::date_time_ymd(2001, 1, 1), rcgen::date_time_ymd(2002, 1, 1));
+        let certificate = parameters.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), certificate.pem()).unwrap();
+        let accepts = |authorities: &[PathBuf], name: &'static str, seconds| {
+            let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
+            let verifier = verifier(None, authorities, true).unwrap();
+            verifier.verify_server_cert(certificate.der(), &[], &name.try_into().unwrap(), &[], now).is_ok()
+        };
+        let (trusted, in_2001) = ([file.path().to_owned()], 1_000_000_000);
+        assert!(accepts(&trusted, "a.io", in_2001));
+        assert!(!accepts(&trusted, "b.io", in_2001) && !accepts(&[], "a.io", in_2001));
+        assert!(!accepts(&trusted, "a.io", 0) && !accepts(&trusted, "a.io", 2 * in_2001));
     }
 
     #[test]

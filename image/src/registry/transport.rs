@@ -5,32 +5,40 @@
 //! - What an answer names leads no farther into this machine than to where the answer came from.
 //! - Every wait has a limit, and so has the number of attempts.
 
-use std::net::IpAddr;
+mod authentication;
+
 use std::time::{Duration, Instant};
 
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use reqwest::{Method, Response, Url};
 use rustls::ClientConfig;
 use serde::Deserialize;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::challenge::{self, Challenge};
+use self::authentication::{Session, bearer};
 use super::error::{CONNECTING, RegistryError, may_pass};
 use super::outgoing::Outgoing;
-use super::resolver::{self, Reach, Resolver};
+use super::proxy::Proxies;
+use super::redirect::check_redirect;
+use super::resolver::{Reach, Resolver};
 use super::settings::{Credentials, RegistrySettings, Timeouts};
 use super::tls;
+use crate::digest::Digest;
 use crate::registries::{Endpoint, Scheme};
 
 /// What is slower than this on average is no download.
 const BYTES_PER_SECOND_MIN: u64 = 1024;
-const REDIRECTS_MAX: usize = 5;
+const REDIRECTS_MAX: usize = 10;
 const ERROR_BYTES_MAX: usize = 64 << 10;
-const TOKEN_BYTES_MAX: usize = 1 << 20;
 const DETAIL_CHARACTERS_MAX: usize = 300;
 /// How much longer than for other answers one waits for what a registry does with a blob once it has it.
 const UPLOAD_PATIENCE: u32 = 8;
+/// The timeout for the headers of a manifest or blob, as a multiple of the stall timeout: five minutes by default. Some pull-through
+/// caches send nothing until they have the whole object.
+const CONTENT_TIMEOUT_FACTOR: u32 = 20;
+/// What that timeout waits for.
+const CONTENT: &str = "the response";
 
 /// A connection pool to one endpoint, and how we are known there.
 pub(crate) struct Transport {
@@ -59,19 +67,6 @@ struct Clients {
 pub(crate) struct Place {
     pub(super) url: Url,
     reach: Reach,
-}
-
-/// The `Authorization` header in use, and how often it was replaced.
-#[derive(Default)]
-struct Session {
-    header: Option<HeaderValue>,
-    generation: u64,
-}
-
-#[derive(Deserialize)]
-struct Token {
-    token: Option<String>,
-    access_token: Option<String>,
 }
 
 /// The distribution specification's error document.
@@ -119,16 +114,18 @@ impl Transport {
         settings: &RegistrySettings,
     ) -> Result<Transport, RegistryError> {
         let failed = |reason: String| RegistryError::Client { host: endpoint.host.clone(), reason };
+        let authority = endpoint.host.split('/').next().unwrap_or_default();
         let verify = endpoint.scheme != Scheme::HttpsUnverified;
-        let tls = tls::for_host(&endpoint.host, settings, verify).map_err(failed)?;
-        let clients = |tls| Clients::new(tls, settings).map_err(|error| failed(error.to_string()));
+        let tls = tls::for_host(authority, settings, verify).map_err(failed)?;
+        let proxies = Proxies::of_process().map_err(failed)?;
+        let clients = |tls| Clients::new(tls, &proxies, settings).map_err(|error| failed(error.to_string()));
         let own = clients(tls.own)?;
         let others = tls.others.map_or_else(|| Ok(own.clone()), clients)?;
         let header =
             credentials.as_ref().and_then(|credentials| credentials.registry_token.as_deref()).and_then(bearer);
         let repository = (!endpoint.repository.is_empty()).then(|| format!("repository:{}:pull", endpoint.repository));
         let scopes = repository.into_iter().collect();
-        let session = Mutex::new(Session { header, generation: 0 });
+        let session = Mutex::new(Session { header, ..Session::default() });
         let timeouts = settings.timeouts.clone();
         Ok(Transport { endpoint, timeouts, own, others, credentials, scopes, session })
     }
@@ -230,13 +227,17 @@ impl Transport {
 
     /// Where an answer says that one goes on. It may be elsewhere, by the rules for redirects.
     pub(super) fn location(&self, response: &Response) -> Result<Place, RegistryError> {
+        self.redirect_target(response, false)
+    }
+
+    fn redirect_target(&self, response: &Response, is_verified: bool) -> Result<Place, RegistryError> {
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let refused = |reason| RegistryError::Redirect { host: self.host(), location: shorten(location), reason };
         if location.is_empty() {
             return Err(refused("it names no address"));
         }
         let next = response.url().join(location).map_err(|_| refused("it is no address"))?;
-        check_redirect(response.url(), &next).map_err(refused)?;
+        check_redirect(response.url(), &next, is_verified).map_err(refused)?;
         Ok(Place { url: next, reach: Reach::of_answer_from(response.remote_addr()) })
     }
 
@@ -254,9 +255,23 @@ impl Transport {
     fn attempts_for(&self, error: &RegistryError) -> u32 {
         match error {
             // Nothing listens, and that will not change within seconds.
-            RegistryError::Refused { .. } => 1,
+            RegistryError::Refused { .. } | RegistryError::Timeout { waiting: CONTENT, .. } => 1,
+            // The next endpoint is a better bet than this one again.
+            RegistryError::Unreachable { .. } | RegistryError::Timeout { .. } if self.endpoint.is_mirror => 1,
+            _ if self.endpoint.is_mirror => self.timeouts.attempts.min(2),
             RegistryError::Unreachable { .. } | RegistryError::Timeout { .. } => self.timeouts.attempts.min(2),
             _ => self.timeouts.attempts,
+        }
+    }
+
+    /// Whether a download should move on to the next endpoint at once.
+    pub(super) fn is_unreachable(&self, error: &RegistryError) -> bool {
+        match error {
+            RegistryError::Refused { .. } | RegistryError::Timeout { waiting: CONTENT, .. } => true,
+            RegistryError::Unreachable { .. } | RegistryError::Timeout { waiting: CONNECTING, .. } => {
+                self.endpoint.is_mirror
+            }
+            _ => false,
         }
     }
 
@@ -294,14 +309,8 @@ impl Transport {
             let status = response.status().as_u16();
             // A place that was redirected to may not ask for credentials: they are not for it.
             let own = response.url().origin() == home.origin();
-            if status == 401 && round < 2 && own {
-                let challenges: Vec<Challenge> = {
-                    let values = response.headers().get_all(WWW_AUTHENTICATE);
-                    challenge::parse(values.iter().filter_map(|value| value.to_str().ok()))
-                };
-                if self.renew(&challenges, generation, Reach::of_answer_from(response.remote_addr())).await? {
-                    continue;
-                }
+            if own && round < 2 && self.authenticate(&response, generation).await? {
+                continue;
             }
             let stated = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
             if status == 429 || (status == 503 && stated.is_some()) {
@@ -329,6 +338,15 @@ impl Transport {
         body: Option<&Outgoing>,
     ) -> Result<Response, RegistryError> {
         let mut place = place.clone();
+        let (mut method, mut body) = (method.clone(), body);
+        // The last two segments of the path, such as `blobs/sha256:…`.
+        let (name, kind) = {
+            let mut segments = place.url.path().rsplit('/');
+            (segments.next().unwrap_or_default().to_owned(), segments.next().unwrap_or_default().to_owned())
+        };
+        let is_content = matches!(method, Method::GET | Method::HEAD) && matches!(&*kind, "blobs" | "manifests");
+        let is_verified = is_content && name.parse::<Digest>().is_ok();
+        let waiting = if is_content { CONTENT } else { "the answer" };
         for _ in 0..=REDIRECTS_MAX {
             let request = self.client(&place).request(method.clone(), place.url.clone());
             let mut request = request.headers(headers.clone());
@@ -338,11 +356,14 @@ impl Transport {
             if let Some(body) = body {
                 request = body.attach(request);
             }
-            let response = self.send(request, "the answer", body).await?;
+            let response = self.send(request, waiting, body).await?;
             if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
                 return Ok(response);
             }
-            let next = self.location(&response)?;
+            let next = self.redirect_target(&response, is_verified)?;
+            if response.status() == 303 && method != Method::HEAD {
+                (method, body) = (Method::GET, None);
+            }
             if next.url.origin() != place.url.origin() {
                 authorization = None;
             }
@@ -364,9 +385,18 @@ impl Transport {
             limit = limit.saturating_mul(UPLOAD_PATIENCE);
         }
         let mut answer = std::pin::pin!(request.send());
+        let long = limit.max(self.timeouts.stall.saturating_mul(CONTENT_TIMEOUT_FACTOR));
+        let mut hang = std::pin::pin!(self.detect_hang(limit));
+        if waiting == CONTENT {
+            limit = long;
+        }
         loop {
             let sent = body.map(Outgoing::sent);
-            return match timeout(limit, &mut answer).await {
+            let result = tokio::select! {
+                result = timeout(limit, &mut answer) => result,
+                error = &mut hang, if waiting == CONTENT => return Err(error),
+            };
+            return match result {
                 Ok(Ok(response)) => Ok(response),
                 Ok(Err(error)) if error.is_timeout() => Err(self.timed_out(CONNECTING, self.timeouts.connect)),
                 Ok(Err(error)) => Err(RegistryError::from_client(&self.endpoint.host, &error)),
@@ -375,6 +405,17 @@ impl Transport {
                 Err(_) => Err(self.timed_out(waiting, limit)),
             };
         }
+    }
+
+    /// Tells a hung endpoint from a cache that is still fetching: after `limit`, pings `/v2/`. Returns only if the ping times out too.
+    async fn detect_hang(&self, limit: Duration) -> RegistryError {
+        sleep(limit).await;
+        if let Ok(url) = self.url("")
+            && timeout(limit, self.own.anywhere.get(url).send()).await.is_err()
+        {
+            return self.timed_out(CONTENT, limit.saturating_mul(2));
+        }
+        std::future::pending().await
     }
 
     fn timed_out(&self, waiting: &'static str, limit: Duration) -> RegistryError {
@@ -437,118 +478,14 @@ impl Transport {
         };
         Refusal { status: status.as_u16(), code, detail, request }
     }
-
-    /// Gets a new `Authorization` header. False if nothing better can be sent than what was refused.
-    async fn renew(
-        &self,
-        challenges: &[Challenge],
-        refused_generation: u64,
-        reach: Reach,
-    ) -> Result<bool, RegistryError> {
-        let mut session = self.session.lock().await;
-        if session.generation != refused_generation {
-            // Another request did it in the meantime.
-            return Ok(true);
-        }
-        let bearer_challenge = challenges.iter().find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
-        let header = match (bearer_challenge, &self.credentials) {
-            (Some(Challenge::Bearer { realm, service, scope }), credentials) => {
-                let server = Place { url: self.token_server(realm)?, reach };
-                let token = self.fetch_token(server, service.as_deref(), scope.as_deref(), credentials.as_ref());
-                bearer(&token.await?)
-            }
-            (_, Some(credentials)) if challenges.contains(&Challenge::Basic) && session.header.is_none() => {
-                HeaderValue::from_str(&format!("Basic {}", credentials.to_basic())).ok()
-            }
-            _ => None,
-        };
-        let Some(mut header) = header else { return Ok(false) };
-        header.set_sensitive(true);
-        session.header = Some(header);
-        session.generation += 1;
-        Ok(true)
-    }
-
-    /// Where the registry sends one for a token, if one may go there.
-    fn token_server(&self, realm: &str) -> Result<Url, RegistryError> {
-        let bad = |reason: String| RegistryError::Challenge { host: self.host(), reason };
-        let url = Url::parse(realm).map_err(|_| bad(format!("its token server {realm:?} is no address")))?;
-        if !matches!(url.scheme(), "https" | "http") {
-            return Err(bad(format!("its token server {realm:?} is not reached by http")));
-        }
-        if self.credentials.is_some() && url.scheme() == "http" && !self.is_plain() {
-            return Err(bad(format!("its token server {realm:?} would be sent the password unencrypted")));
-        }
-        check_place(&self.url("")?, &url)
-            .map_err(|reason| bad(format!("its token server {realm:?} is refused: {reason}")))?;
-        Ok(url)
-    }
-
-    async fn fetch_token(
-        &self,
-        server: Place,
-        service: Option<&str>,
-        scope: Option<&str>,
-        credentials: Option<&Credentials>,
-    ) -> Result<String, RegistryError> {
-        let client = self.client(&server);
-        let mut url = server.url;
-        let scopes: Vec<&str> = match self.scopes.is_empty() {
-            true => scope.into_iter().collect(),
-            false => self.scopes.iter().map(String::as_str).collect(),
-        };
-        let refresh = credentials.and_then(|credentials| credentials.identity_token.as_deref());
-        let service = service.map(|service| ("service", service));
-        let parameters = service.into_iter().chain(scopes.into_iter().map(|scope| ("scope", scope)));
-        let request = match refresh {
-            Some(token) => {
-                let fixed = [("grant_type", "refresh_token"), ("client_id", "skep"), ("refresh_token", token)];
-                let bad = |error| RegistryError::Challenge { host: self.host(), reason: format!("{error}") };
-                let mut form = Url::parse("form:").map_err(bad)?;
-                form.query_pairs_mut().extend_pairs(fixed.into_iter().chain(parameters));
-                let body = form.query().unwrap_or_default().to_owned();
-                client.post(url).header("content-type", "application/x-www-form-urlencoded").body(body)
-            }
-            None => {
-                url.query_pairs_mut().extend_pairs(parameters);
-                let request = client.get(url);
-                match credentials.filter(|credentials| !credentials.username.is_empty()) {
-                    Some(credentials) => request.header(AUTHORIZATION, format!("Basic {}", credentials.to_basic())),
-                    None => request,
-                }
-            }
-        };
-        self.read_token(self.send(request, "a token", None).await?).await
-    }
-
-    async fn read_token(&self, response: Response) -> Result<String, RegistryError> {
-        let status = response.status().as_u16();
-        let (method, url) = (Method::GET, response.url().clone());
-        if matches!(status, 401 | 403) {
-            let refusal = self.refusal(&method, &url, response).await;
-            let detail =
-                if refusal.detail.is_empty() { "incorrect username or password".into() } else { refusal.detail };
-            return Err(RegistryError::Unauthorized { host: self.host(), detail });
-        }
-        if !(200..300).contains(&status) {
-            let mut refusal = self.refusal(&method, &url, response).await;
-            refusal.request = format!("its token server's {}", refusal.request);
-            return Err(self.refused(refusal));
-        }
-        let body = self.body(response, "token", TOKEN_BYTES_MAX).await?;
-        let token: Option<Token> = serde_json::from_slice(&body).ok();
-        let token = token.and_then(|token| token.token.filter(|token| !token.is_empty()).or(token.access_token));
-        token.ok_or_else(|| RegistryError::Challenge {
-            host: self.host(),
-            reason: "its token server sent no token".into(),
-        })
-    }
 }
 
 impl Clients {
-    fn new(tls: ClientConfig, settings: &RegistrySettings) -> Result<Clients, reqwest::Error> {
+    fn new(tls: ClientConfig, proxies: &Proxies, settings: &RegistrySettings) -> Result<Clients, reqwest::Error> {
         let client = |reach| {
+            let proxies = proxies.clone();
             reqwest::Client::builder()
+                .proxy(reqwest::Proxy::custom(move |url| proxies.choose(url)))
                 .tls_backend_preconfigured(tls.clone())
                 .dns_resolver(Resolver::within(reach))
                 .connect_timeout(settings.timeouts.connect)
@@ -574,85 +511,7 @@ impl From<RegistryError> for Failure {
     }
 }
 
-fn bearer(token: &str) -> Option<HeaderValue> {
-    let mut header = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
-    header.set_sensitive(true);
-    Some(header)
-}
-
 fn shorten(text: &str) -> String {
     let printable = text.chars().filter(|character| !character.is_control());
     printable.take(DETAIL_CHARACTERS_MAX).collect()
-}
-
-/// Where a redirect may lead: never to less protection, never into this machine or its cloud's services.
-fn check_redirect(from: &Url, to: &Url) -> Result<(), &'static str> {
-    match (from.scheme(), to.scheme()) {
-        ("https", "https") | ("http", "http" | "https") => {}
-        ("https", "http") => return Err("it gives up encryption"),
-        _ => return Err("it is not reached by http"),
-    }
-    check_place(from, to)
-}
-
-/// Whether a place may name another one, by a redirect or as its token server.
-fn check_place(from: &Url, to: &Url) -> Result<(), &'static str> {
-    if !to.username().is_empty() || to.password().is_some() {
-        return Err("it contains credentials");
-    }
-    if to.host_str() == from.host_str() {
-        return Ok(());
-    }
-    if address_in(to).is_some_and(resolver::is_of_the_cloud) {
-        return Err("it is an address of this machine's cloud");
-    }
-    if is_internal(to) && !is_internal(from) {
-        return Err("it is an address of this machine");
-    }
-    Ok(())
-}
-
-/// The address in place of a name.
-fn address_in(url: &Url) -> Option<IpAddr> {
-    url.host_str()?.trim_start_matches('[').trim_end_matches(']').parse().ok()
-}
-
-/// Whether an address as it is written is inside. Where names lead is for the resolver to see.
-fn is_internal(url: &Url) -> bool {
-    let Some(host) = url.host_str() else { return true };
-    match address_in(url) {
-        Some(address) => resolver::is_internal(address),
-        None => host == "localhost" || host.ends_with(".localhost"),
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-mod tests {
-    use super::*;
-
-    #[track_caller]
-    fn check(from: &str, to: &str, allowed: bool) {
-        let (from, to) = (Url::parse(from).unwrap(), Url::parse(to).unwrap());
-        assert_eq!(check_redirect(&from, &to).is_ok(), allowed, "{from} to {to}");
-    }
-
-    #[test]
-    fn redirects_lead_out_but_not_in() {
-        check("https://a.io/x", "https://cdn.io/y", true);
-        check("http://10.0.0.1:5000/x", "http://10.0.0.2/y", true);
-        check("http://127.0.0.1:5000/x", "http://127.0.0.1:6000/y", true);
-        check("https://a.io/x", "http://a.io/x", false);
-        check("https://a.io/x", "ftp://a.io/x", false);
-        check("https://a.io/x", "https://user:pw@a.io/x", false);
-        let cloud = ["169.254.169.254", "[fd00:ec2::254]", "100.100.100.200", "[::ffff:169.254.169.254]"];
-        let own = ["127.0.0.1", "[::1]", "localhost", "[::ffff:127.0.0.1]", "[fe80::1]", "0.0.0.0"];
-        for inside in cloud.into_iter().chain(own) {
-            check("http://a.io/x", &format!("http://{inside}/x"), false);
-        }
-        // One on this machine may have its files elsewhere on it, but nobody is to ask the cloud who we are.
-        for inside in cloud {
-            check("http://127.0.0.1:5000/x", &format!("http://{inside}/x"), false);
-        }
-    }
 }

@@ -220,8 +220,11 @@ async fn a_registry_that_never_answers_is_given_up() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
     let reference = format!("{address}/app").parse().unwrap();
-    let error = pull(&store().store, &reference, &hasty(), &NoProgress).await.unwrap_err().to_string();
-    assert_eq!(error, format!("registry {address} did not answer: the answer took longer than 3 s"));
+    let mut options = hasty();
+    options.settings.timeouts.connect = std::time::Duration::from_secs(1);
+    options.settings.timeouts.stall = std::time::Duration::from_millis(100);
+    let error = pull(&store().store, &reference, &options, &NoProgress).await.unwrap_err().to_string();
+    assert_eq!(error, format!("registry {address} did not answer: the response took longer than 2 s"));
     drop(silent);
 }
 
@@ -338,6 +341,8 @@ async fn contradictory_manifests_are_refused() {
     registry.manifest_bytes("application/json", br#"{"schemaVersion":1,"fsLayers":[]}"#.to_vec(), &["latest"]);
     assert!(refused(&registry).await.contains("image format version 1, which is no longer supported"));
     registry.manifest_bytes("text/html", b"<html>".to_vec(), &["latest"]);
+    assert!(refused(&registry).await.contains("with a page that is not a manifest"));
+    registry.manifest_bytes("application/json", b"{".to_vec(), &["latest"]);
     assert!(refused(&registry).await.contains("is malformed"));
 
     let config = registry.blob(br#"{"rootfs":{"type":"layers","diff_ids":[]}}"#.to_vec());
@@ -448,7 +453,7 @@ async fn redirects_that_lead_nowhere_are_refused() {
     let host = registry.address;
     registry.fault(|seen, _| Some(redirect(&seen.path)));
     assert!(refused(&registry).await.ends_with("which is refused: there are too many redirects"));
-    assert_eq!(registry.seen().len(), 6);
+    assert_eq!(registry.seen().len(), 11);
     registry.fault(|_, _| Some(redirect("file:///etc/passwd")));
     assert_eq!(
         refused(&registry).await,

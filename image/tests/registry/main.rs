@@ -2,9 +2,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
 
 mod archives;
+mod deployments;
 mod faults;
 mod killed;
 mod neighbours;
+mod oci_client;
 mod policies;
 mod pulls;
 mod pushes;

@@ -356,7 +356,7 @@ async fn mirrors_are_asked_first_and_the_place_itself_last() {
 /// For each connection, the name that was asked for, if it was no address, and whether the client had a certificate.
 type Clients = Arc<Mutex<Vec<(Option<String>, bool)>>>;
 
-struct TlsListener(TcpListener, TlsAcceptor, Clients);
+pub(crate) struct TlsListener(pub TcpListener, pub TlsAcceptor, pub Clients);
 
 impl axum::serve::Listener for TlsListener {
     type Io = TlsStream<TcpStream>;

@@ -1,0 +1,164 @@
+//! `registry-mirrors` and `insecure-registries` of Docker's `daemon.json`.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use reqwest::Url;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use skep_common::daemon_json;
+
+use super::{Endpoint, RegistriesError, Scheme};
+use crate::reference::{DEFAULT_DOMAIN, Reference};
+use crate::registry::addresses_of_now;
+
+/// The registry settings of `daemon.json`.
+#[derive(Debug, Clone, Default)]
+pub(super) struct DockerSettings {
+    /// Mirrors of Docker Hub.
+    mirrors: Vec<Url>,
+    /// `HOST` or `HOST:PORT`.
+    insecure_hosts: Vec<String>,
+    insecure_subnets: Vec<IpNet>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Wire {
+    registry_mirrors: Option<Vec<String>>,
+    insecure_registries: Option<Vec<String>>,
+}
+
+impl DockerSettings {
+    pub(super) fn read() -> Result<Self, RegistriesError> {
+        let settings = daemon_json::read().map_err(|error| error.reason).and_then(Self::parse);
+        settings.map_err(|reason| RegistriesError::BadEntry { path: daemon_json::PATH.into(), reason })
+    }
+
+    fn parse(settings: Map<String, Value>) -> Result<Self, String> {
+        let wire: Wire = serde_json::from_value(settings.into())
+            .map_err(|error| format!("registry-mirrors and insecure-registries must be lists of strings: {error}"))?;
+        let mut parsed = Self::default();
+        for text in wire.registry_mirrors.unwrap_or_default() {
+            let is_plain = |url: &Url| url.username().is_empty() && url.query().is_none() && url.fragment().is_none();
+            let url = Url::parse(&text).ok().filter(|url| matches!(url.scheme(), "http" | "https") && is_plain(url));
+            parsed.mirrors.push(url.ok_or_else(|| format!("mirror {text:?} is not a URL like https://HOST[:PORT]"))?);
+        }
+        for text in wire.insecure_registries.unwrap_or_default() {
+            let host = text.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/');
+            match host.parse() {
+                Ok(subnet) => parsed.insecure_subnets.push(subnet),
+                Err(_) if host.is_empty() || host.contains(['/', ' ']) => {
+                    return Err(format!("insecure registry {text:?} is neither HOST[:PORT] nor a subnet"));
+                }
+                Err(_) => parsed.insecure_hosts.push(host.to_owned()),
+            }
+        }
+        Ok(parsed)
+    }
+
+    /// Whether `HOST[:PORT]` may be used without verified TLS. Loopback addresses always may. Resolves the name if subnets are listed.
+    pub(super) fn is_insecure(&self, registry: &str) -> bool {
+        let host = match registry.strip_prefix('[') {
+            Some(rest) => rest.split(']').next().unwrap_or_default(),
+            None => registry.split(':').next().unwrap_or_default(),
+        };
+        let is_listed = |address: &IpAddr| self.insecure_subnets.iter().any(|subnet| subnet.contains(address));
+        if host == "localhost" || self.insecure_hosts.iter().any(|listed| listed == registry) {
+            return true;
+        }
+        match host.parse::<IpAddr>() {
+            Ok(address) => address.is_loopback() || is_listed(&address),
+            Err(_) if self.insecure_subnets.is_empty() || host == DEFAULT_DOMAIN => false,
+            // A name that does not resolve stays secure, and fails when it is connected to.
+            Err(_) => addresses_of_now(host).is_ok_and(|addresses| addresses.iter().any(is_listed)),
+        }
+    }
+
+    pub(super) fn mirrors_of(&self, reference: &Reference) -> Vec<Endpoint> {
+        let name = reference.name();
+        let Some((DEFAULT_DOMAIN, repository)) = name.split_once('/') else { return Vec::new() };
+        let endpoint = |url: &Url| Endpoint {
+            host: format!("{}{}", url.authority(), url.path().trim_end_matches('/')),
+            registry: url.authority().to_owned(),
+            repository: repository.to_owned(),
+            scheme: self.scheme_of(url),
+            is_mirror: true,
+        };
+        self.mirrors.iter().map(endpoint).collect()
+    }
+
+    fn scheme_of(&self, mirror: &Url) -> Scheme {
+        match mirror.scheme() {
+            "http" => Scheme::Http,
+            _ if self.is_insecure(mirror.authority()) => Scheme::HttpsUnverified,
+            _ => Scheme::Https,
+        }
+    }
+
+    /// Entries for the prefixes that are not `taken`. The format has no subnets, and no base paths of mirrors.
+    pub(super) fn as_conf(&self, taken: impl Fn(&str) -> bool) -> String {
+        let mut lines = Vec::new();
+        let location = |host: &str| format!("location = {}", Value::from(host));
+        if !self.mirrors.is_empty() && !taken(DEFAULT_DOMAIN) {
+            lines.push(format!("[[registry]]\n{}\n", location(DEFAULT_DOMAIN)));
+            for url in self.mirrors.iter().filter(|url| url.path() == "/") {
+                let insecure = self.scheme_of(url) != Scheme::Https;
+                lines.push(format!("[[registry.mirror]]\n{}\ninsecure = {insecure}\n", location(url.authority())));
+            }
+        }
+        for host in self.insecure_hosts.iter().filter(|host| !taken(host) && *host != DEFAULT_DOMAIN) {
+            lines.push(format!("[[registry]]\n{}\ninsecure = true\n", location(host)));
+        }
+        lines.concat()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::super::Registries;
+    use super::*;
+
+    fn parse(text: &str) -> Result<DockerSettings, String> {
+        DockerSettings::parse(daemon_json::parse(text.as_bytes()).unwrap())
+    }
+
+    fn endpoints(registries: &Registries, name: &str) -> Vec<String> {
+        let endpoints = registries.endpoints(&name.parse().unwrap()).unwrap();
+        endpoints.iter().map(|it| format!("{:?} {} {}", it.scheme, it.host, it.repository)).collect()
+    }
+
+    #[test]
+    fn mirrors_and_insecure_registries_apply_where_registries_conf_has_no_entry() {
+        let text = r#"{"registry-mirrors": ["https://m.io/", "http://n.io:81/cache"],
+                       "insecure-registries": ["http://r.io:5000", "10.0.0.0/8"]}"#;
+        let mut registries = Registries { docker: parse(text).unwrap(), ..Registries::default() };
+        assert_eq!(
+            endpoints(&registries, "nginx"),
+            [
+                "Https m.io library/nginx",
+                "Http n.io:81/cache library/nginx",
+                "Https registry-1.docker.io library/nginx"
+            ]
+        );
+        assert_eq!(endpoints(&registries, "r.io:5000/a"), ["HttpsUnverified r.io:5000 a", "Http r.io:5000 a"]);
+        assert_eq!(endpoints(&registries, "10.1.2.3/a").len(), 2);
+        assert_eq!(endpoints(&registries, "11.1.2.3/a"), ["Https 11.1.2.3 a"]);
+
+        let mut converted = Registries::default();
+        converted.add("a".as_ref(), &registries.docker_settings_as_conf()).unwrap();
+        assert_eq!(endpoints(&converted, "nginx")[0], "Https m.io library/nginx");
+        assert_eq!(endpoints(&converted, "r.io:5000/a").len(), 2);
+
+        registries.add("a".as_ref(), "[[registry]]\nprefix='docker.io'\nlocation='own.io'").unwrap();
+        assert_eq!(endpoints(&registries, "nginx"), ["Https own.io library/nginx"]);
+    }
+
+    #[test]
+    fn invalid_values_are_named() {
+        assert!(parse(r#"{"registry-mirrors": ["m.io"]}"#).unwrap_err().contains("\"m.io\""));
+        assert!(parse(r#"{"registry-mirrors": "https://m.io"}"#).unwrap_err().contains("lists of strings"));
+        assert!(parse(r#"{"insecure-registries": ["a.io/b"]}"#).unwrap_err().contains("a.io/b"));
+    }
+}

@@ -1,0 +1,112 @@
+//! Tries a repository's endpoints in turn, and remembers for later requests which of them work.
+
+use std::collections::BTreeMap;
+use std::sync::{MutexGuard, PoisonError};
+
+use super::{RegistryError, Repository, Transport};
+
+/// How the last request to an endpoint ended. Endpoints are tried in this order, and then in that of the configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Working,
+    Untried,
+    /// It responded with an error.
+    Refusing,
+    Unreachable,
+}
+
+/// One request's way through the endpoints.
+pub(super) struct Failover<'a> {
+    repository: &'a Repository,
+    /// Indexes of the endpoints that are left, the next one last.
+    remaining: Vec<usize>,
+    current: usize,
+    /// By the index of the endpoint.
+    errors: BTreeMap<usize, RegistryError>,
+}
+
+impl<'a> Failover<'a> {
+    pub(super) fn new(repository: &'a Repository) -> Self {
+        let mut failover = Self { repository, remaining: Vec::new(), current: 0, errors: BTreeMap::new() };
+        let health = failover.health().clone();
+        failover.remaining.extend(0..repository.transports.len());
+        failover.remaining.sort_by_key(|index| std::cmp::Reverse((health[*index], *index)));
+        failover
+    }
+
+    fn health(&self) -> MutexGuard<'a, Vec<Health>> {
+        self.repository.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The next endpoint to try. An insecure registry is not tried by a second scheme once it has responded by one.
+    pub(super) fn next_endpoint(&mut self) -> Option<&'a Transport> {
+        let (transports, health) = (&self.repository.transports, self.health());
+        while let Some(index) = self.remaining.pop() {
+            let endpoint = &transports[index].endpoint;
+            let responds_by_other_scheme = transports.iter().zip(health.iter()).any(|(other, health)| {
+                (other.endpoint.host == endpoint.host && other.endpoint.repository == endpoint.repository)
+                    && other.endpoint.scheme != endpoint.scheme
+                    && matches!(health, Health::Working | Health::Refusing)
+            });
+            if !responds_by_other_scheme {
+                self.current = index;
+                return Some(&transports[index]);
+            }
+        }
+        None
+    }
+
+    /// Records the result at the current endpoint. `None` means: try the next.
+    pub(super) fn record<T>(&mut self, result: Result<T, RegistryError>) -> Option<T> {
+        let has_responded = matches!(self.health()[self.current], Health::Working | Health::Refusing);
+        self.health()[self.current] = match &result {
+            Ok(_) => Health::Working,
+            // A broken connection must not downgrade a registry that speaks TLS to plain HTTP.
+            Err(error) if error.is_answer() || has_responded => Health::Refusing,
+            Err(_) => Health::Unreachable,
+        };
+        match result {
+            Ok(value) => {
+                let failures = self.failures();
+                for (_, note) in failures.iter().filter(|(index, _)| self.is_other_mirror(*index)) {
+                    tracing::info!("{note}");
+                    self.repository.note(note.clone());
+                }
+                Some(value)
+            }
+            Err(error) => {
+                self.errors.insert(self.current, error);
+                None
+            }
+        }
+    }
+
+    fn is_other_mirror(&self, index: usize) -> bool {
+        let [endpoint, current] = [index, self.current].map(|index| &self.repository.transports[index].endpoint);
+        endpoint.is_mirror && endpoint.host != current.host
+    }
+
+    /// For each host, the index and description of its most informative error.
+    fn failures(&self) -> Vec<(usize, String)> {
+        let endpoint = |index: usize| &self.repository.transports[index].endpoint;
+        let is_best = |(index, error): &(&usize, &RegistryError)| {
+            let siblings = self.errors.iter().filter(|(other, _)| endpoint(**other).host == endpoint(**index).host);
+            siblings.into_iter().all(|(other, sibling)| (sibling.weight(), other) <= (error.weight(), *index))
+        };
+        let describe = |(index, error): (&usize, &RegistryError)| {
+            let kind = if endpoint(*index).is_mirror { "mirror" } else { "registry" };
+            (*index, format!("{kind} {}: {error}", endpoint(*index).host))
+        };
+        self.errors.iter().filter(is_best).map(describe).collect()
+    }
+
+    /// The most informative error. If several hosts were tried, it lists each with its reason.
+    pub(super) fn into_error(self) -> RegistryError {
+        let failures: Vec<String> = self.failures().into_iter().map(|(_, text)| text).collect();
+        match self.errors.into_values().max_by_key(RegistryError::weight) {
+            Some(error) if failures.len() > 1 => error.with_suffix(&format!(" (tried {})", failures.join("; "))),
+            Some(error) => error,
+            None => self.repository.nowhere(),
+        }
+    }
+}

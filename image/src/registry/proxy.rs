@@ -1,0 +1,127 @@
+//! Chooses an HTTP or SOCKS5 proxy from `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, by Go's rules, as Docker and Podman do.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use reqwest::Url;
+
+use super::redirect::address_in;
+
+/// The proxy settings of this process.
+#[derive(Debug, Clone)]
+pub(super) struct Proxies {
+    http: Option<Url>,
+    https: Option<Url>,
+    /// The entries of `NO_PROXY`, in lower case.
+    exceptions: Vec<String>,
+}
+
+impl Proxies {
+    /// The error names the variable.
+    #[allow(clippy::disallowed_methods, reason = "proxies belong to the process, not to the user of a request")]
+    pub(super) fn of_process() -> Result<Self, String> {
+        Self::parse(|name| std::env::var(name).ok())
+    }
+
+    fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+        let value = |name: &str| {
+            [name.to_owned(), name.to_lowercase()].iter().find_map(|name| variable(name).filter(|it| !it.is_empty()))
+        };
+        let proxy = |name: &str| {
+            let Some(text) = value(name) else { return Ok(None) };
+            // In Go, socks5 lets the proxy resolve names.
+            let text = text.trim().replacen("socks5://", "socks5h://", 1);
+            let url = Url::parse(&if text.contains("://") { text } else { format!("http://{text}") });
+            // The value may hold a password, so it is not shown.
+            let url = url.ok().filter(|url| matches!(url.scheme(), "http" | "https" | "socks5h") && url.has_host());
+            url.map(Some).ok_or_else(|| format!("{name} is not an http://, https:// or socks5:// URL"))
+        };
+        let exceptions = value("NO_PROXY").unwrap_or_default().to_lowercase();
+        let exceptions = exceptions.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
+        Ok(Self { http: proxy("HTTP_PROXY")?, https: proxy("HTTPS_PROXY")?, exceptions })
+    }
+
+    /// The proxy for a request; `None` for a direct connection.
+    pub(super) fn choose(&self, url: &Url) -> Option<Url> {
+        let is_loopback = url.host_str() == Some("localhost") || address_in(url).is_some_and(|it| it.is_loopback());
+        if is_loopback || self.exceptions.iter().any(|exception| covers(exception, url)) {
+            return None;
+        }
+        if url.scheme() == "https" { self.https.clone() } else { self.http.clone() }
+    }
+}
+
+/// Whether an entry of `NO_PROXY` applies to a request.
+fn covers(exception: &str, url: &Url) -> bool {
+    if exception == "*" {
+        return true;
+    }
+    if let Ok(subnet) = exception.parse::<IpNet>() {
+        return address_in(url).is_some_and(|address| subnet.contains(&address));
+    }
+    let (host, port) = match exception.rsplit_once(':') {
+        Some((host, port)) if exception.parse::<IpAddr>().is_err() && !port.ends_with(']') => (host, Some(port)),
+        _ => (exception, None),
+    };
+    if port.is_some_and(|port| port.parse().ok() != url.port_or_known_default()) {
+        return false;
+    }
+    if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return address_in(url) == Some(address);
+    }
+    // `a.io` covers itself and its subdomains, `.a.io` and `*.a.io` only the subdomains.
+    let domain = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);
+    let before = url.domain().and_then(|name| name.strip_suffix(domain));
+    before.is_some_and(|before| domain.starts_with('.') || before.is_empty() || before.ends_with('.'))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn chosen(variables: &[(&str, &str)], url: &str) -> Result<Option<String>, String> {
+        let variable = |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+        Ok(Proxies::parse(variable)?.choose(&url.parse().unwrap()).map(String::from))
+    }
+
+    #[test]
+    fn no_proxy_follows_the_rules_of_go() {
+        for (exceptions, host, is_direct) in [
+            ("", "localhost:5000", true),
+            ("", "[::1]", true),
+            ("", "a.io", false),
+            ("*", "10.0.0.1", true),
+            ("x, A.io", "a.io", true),
+            ("a.io", "b.a.io", true),
+            ("a.io", "ba.io", false),
+            ("*.a.io", "b.a.io", true),
+            (".a.io", "a.io", false),
+            ("a.io:5000", "a.io:5000", true),
+            ("a.io:5000", "a.io", false),
+            ("a.io:443", "a.io", true),
+            ("10.0.0.0/8", "10.1.1.1:5000", true),
+            ("10.0.0.1:5000", "10.0.0.1:5000", true),
+            ("fd00::1", "[fd00::1]", true),
+            ("[fd00::1]:80", "[fd00::1]", false),
+        ] {
+            let proxy = chosen(&[("https_proxy", "p:3128"), ("no_proxy", exceptions)], &format!("https://{host}"));
+            assert_eq!(proxy.unwrap().is_none(), is_direct, "{host} with {exceptions:?}");
+        }
+    }
+
+    #[test]
+    fn each_scheme_has_its_variable() {
+        assert_eq!(chosen(&[("ALL_PROXY", "p:1"), ("HTTP_PROXY", "p:1")], "https://a.io"), Ok(None));
+        assert_eq!(
+            chosen(&[("HTTP_PROXY", "p:1"), ("http_proxy", "q")], "http://a.io"),
+            Ok(Some("http://p:1/".into()))
+        );
+        assert_eq!(chosen(&[("HTTPS_PROXY", "socks5://p:1")], "https://a.io"), Ok(Some("socks5h://p:1".into())));
+        assert!(
+            chosen(&[("HTTPS_PROXY", "ftp://u:secret@p")], "https://a.io")
+                .unwrap_err()
+                .starts_with("HTTPS_PROXY is not")
+        );
+    }
+}

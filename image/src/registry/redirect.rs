@@ -1,0 +1,80 @@
+//! Decides which redirects and token servers a registry may name.
+
+use std::net::IpAddr;
+
+use reqwest::Url;
+
+use super::resolver;
+
+/// A redirect never leads into this machine or to its cloud's services. It leads from https to http only for content that
+/// `is_verified` by its digest: registries keep blobs in object stores without TLS.
+pub(super) fn check_redirect(from: &Url, to: &Url, is_verified: bool) -> Result<(), &'static str> {
+    match (from.scheme(), to.scheme()) {
+        ("https", "http") if !is_verified => return Err("it gives up encryption"),
+        (_, "http" | "https") => {}
+        _ => return Err("it is not reached by http"),
+    }
+    check_place(from, to)
+}
+
+/// Whether a place may name another one, by a redirect or as its token server.
+pub(super) fn check_place(from: &Url, to: &Url) -> Result<(), &'static str> {
+    if !to.username().is_empty() || to.password().is_some() {
+        return Err("it contains credentials");
+    }
+    if to.host_str() == from.host_str() {
+        return Ok(());
+    }
+    if address_in(to).is_some_and(resolver::is_of_the_cloud) {
+        return Err("it is an address of this machine's cloud");
+    }
+    if is_internal(to) && !is_internal(from) {
+        return Err("it is an address of this machine");
+    }
+    Ok(())
+}
+
+/// The address in place of a name.
+pub(super) fn address_in(url: &Url) -> Option<IpAddr> {
+    url.host_str()?.trim_start_matches('[').trim_end_matches(']').parse().ok()
+}
+
+/// Whether an address as it is written is inside. Where names lead is for the resolver to see.
+fn is_internal(url: &Url) -> bool {
+    let Some(host) = url.host_str() else { return true };
+    match address_in(url) {
+        Some(address) => resolver::is_internal(address),
+        None => host == "localhost" || host.ends_with(".localhost"),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(from: &str, to: &str, allowed: bool) {
+        let (from, to) = (Url::parse(from).unwrap(), Url::parse(to).unwrap());
+        assert_eq!(check_redirect(&from, &to, false).is_ok(), allowed, "{from} to {to}");
+    }
+
+    #[test]
+    fn redirects_lead_out_but_not_in() {
+        check("https://a.io/x", "https://cdn.io/y", true);
+        check("http://10.0.0.1:5000/x", "http://10.0.0.2/y", true);
+        check("http://127.0.0.1:5000/x", "http://127.0.0.1:6000/y", true);
+        check("https://a.io/x", "http://a.io/x", false);
+        check("https://a.io/x", "ftp://a.io/x", false);
+        check("https://a.io/x", "https://user:pw@a.io/x", false);
+        let cloud = ["169.254.169.254", "[fd00:ec2::254]", "100.100.100.200", "[::ffff:169.254.169.254]"];
+        let own = ["127.0.0.1", "[::1]", "localhost", "[::ffff:127.0.0.1]", "[fe80::1]", "0.0.0.0"];
+        for inside in cloud.into_iter().chain(own) {
+            check("http://a.io/x", &format!("http://{inside}/x"), false);
+        }
+        // One on this machine may have its files elsewhere on it, but nobody is to ask the cloud who we are.
+        for inside in cloud {
+            check("http://127.0.0.1:5000/x", &format!("http://{inside}/x"), false);
+        }
+    }
+}

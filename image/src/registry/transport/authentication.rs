@@ -1,0 +1,181 @@
+//! Answers a registry's authentication challenges: Basic, bearer tokens, and OAuth2 refresh tokens.
+
+use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use reqwest::{Method, Response, Url};
+use serde::Deserialize;
+
+use super::{Place, Transport};
+use crate::registry::RegistryError;
+use crate::registry::challenge::{self, Challenge};
+use crate::registry::outgoing::Outgoing;
+use crate::registry::redirect::check_place;
+use crate::registry::resolver::Reach;
+
+const TOKEN_BYTES_MAX: usize = 1 << 20;
+
+/// The `Authorization` header in use.
+#[derive(Default)]
+pub(super) struct Session {
+    pub(super) header: Option<HeaderValue>,
+    /// How often it was replaced.
+    pub(super) generation: u64,
+    /// Whether `/v2/` was asked for a challenge.
+    pub(super) has_pinged: bool,
+}
+
+#[derive(Deserialize)]
+struct Token {
+    token: Option<String>,
+    access_token: Option<String>,
+}
+
+impl Transport {
+    /// Gets a new `Authorization` header if `response` calls for one. Returns whether the request should be sent again.
+    /// `generation` is that of the header which the request had.
+    pub(super) async fn authenticate(&self, response: &Response, generation: u64) -> Result<bool, RegistryError> {
+        let status = response.status().as_u16();
+        if !(matches!(status, 401 | 403) || (status == 404 && self.credentials.is_some())) {
+            return Ok(false);
+        }
+        let mut session = self.session.lock().await;
+        if session.generation != generation {
+            // A concurrent request has renewed it.
+            return Ok(true);
+        }
+        let mut challenges = challenges_of(response);
+        if challenges.is_empty() && session.header.is_none() && !std::mem::replace(&mut session.has_pinged, true) {
+            // Some registries hide private repositories from anonymous clients, and send their challenge only here.
+            let base = Place { url: self.url("")?, reach: Reach::Anywhere };
+            let ping = self.follow(&Method::GET, &base, &HeaderMap::new(), None, None).await.ok();
+            let ping = ping.filter(|ping| ping.url().origin() == base.url.origin());
+            challenges = ping.as_ref().map(challenges_of).unwrap_or_default();
+        }
+        let bearer_challenge = challenges.iter().find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
+        let header = match (bearer_challenge, &self.credentials) {
+            (Some(Challenge::Bearer { realm, service, scope }), _) => {
+                let reach = Reach::of_answer_from(response.remote_addr());
+                let server = Place { url: self.token_server(realm)?, reach };
+                bearer(&self.fetch_token(server, service.as_deref(), scope.as_deref()).await?)
+            }
+            (_, Some(credentials)) if challenges.contains(&Challenge::Basic) && session.header.is_none() => {
+                sensitive(&format!("Basic {}", credentials.to_basic()))
+            }
+            _ => None,
+        };
+        let Some(header) = header else { return Ok(false) };
+        session.header = Some(header);
+        session.generation += 1;
+        Ok(true)
+    }
+
+    /// Validates the realm of a challenge.
+    fn token_server(&self, realm: &str) -> Result<Url, RegistryError> {
+        let bad = |reason: String| RegistryError::Challenge { host: self.host(), reason };
+        let url = Url::parse(realm).map_err(|_| bad(format!("its token server {realm:?} is no address")))?;
+        if !matches!(url.scheme(), "https" | "http") {
+            return Err(bad(format!("its token server {realm:?} is not reached by http")));
+        }
+        if self.credentials.is_some() && url.scheme() == "http" && !self.is_plain() {
+            return Err(bad(format!("its token server {realm:?} would be sent the password unencrypted")));
+        }
+        check_place(&self.url("")?, &url)
+            .map_err(|reason| bad(format!("its token server {realm:?} is refused: {reason}")))?;
+        Ok(url)
+    }
+
+    async fn fetch_token(
+        &self,
+        mut server: Place,
+        service: Option<&str>,
+        scope: Option<&str>,
+    ) -> Result<String, RegistryError> {
+        // A proxy in front of the registry may know the repository by another name, which only the challenge has.
+        let mut scopes: Vec<&str> = self.scopes.iter().map(String::as_str).collect();
+        let resource = |scope: &str| scope.rsplit_once(':').map(|(resource, _actions)| resource.to_owned());
+        for scope in scope.unwrap_or_default().split_whitespace() {
+            if scopes.iter().all(|own| resource(own) != resource(scope)) {
+                scopes.push(scope);
+            }
+        }
+        let service = service.map(|service| ("service", service));
+        if let Some(token) = self.credentials.as_ref().and_then(|credentials| credentials.identity_token.as_deref()) {
+            let response = self.post_refresh_token(&server, token, service, &scopes.join(" ")).await?;
+            // A server without OAuth2 only knows GET.
+            if !matches!(response.status().as_u16(), 404 | 405) {
+                return self.read_token(&Method::POST, response).await;
+            }
+        }
+        let user = self.credentials.as_ref().filter(|credentials| !credentials.username.is_empty());
+        let account = user.map(|user| ("account", user.username.as_str()));
+        let scopes = scopes.into_iter().map(|scope| ("scope", scope));
+        server.url.query_pairs_mut().extend_pairs(service.into_iter().chain(scopes).chain(account));
+        let basic = user.and_then(|user| sensitive(&format!("Basic {}", user.to_basic())));
+        let response = self.follow(&Method::GET, &server, &HeaderMap::new(), basic, None).await?;
+        self.read_token(&Method::GET, response).await
+    }
+
+    /// The form holds a secret, so only redirects within the token server are followed.
+    async fn post_refresh_token(
+        &self,
+        server: &Place,
+        token: &str,
+        service: Option<(&str, &str)>,
+        scope: &str,
+    ) -> Result<Response, RegistryError> {
+        let fields = [("grant_type", "refresh_token"), ("client_id", "skep"), ("refresh_token", token)];
+        let scope = Some(("scope", scope)).filter(|_| !scope.is_empty());
+        let mut form = server.url.clone();
+        form.query_pairs_mut().clear().extend_pairs(fields.into_iter().chain(service).chain(scope));
+        let body = Outgoing::bytes(form.query().unwrap_or_default().to_owned());
+        let mut place = server.clone();
+        for _ in 0..=super::REDIRECTS_MAX {
+            let request = self.client(&place).post(place.url.clone());
+            let request = body.attach(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded"));
+            let response = self.send(request, "a token", None).await?;
+            match self.location(&response) {
+                Ok(next) if response.status().is_redirection() && next.url.origin() == server.url.origin() => {
+                    place = next
+                }
+                _ => return Ok(response),
+            }
+        }
+        Err(RegistryError::Challenge { host: self.host(), reason: "its token server redirects in a loop".into() })
+    }
+
+    async fn read_token(&self, method: &Method, response: Response) -> Result<String, RegistryError> {
+        let (status, url) = (response.status().as_u16(), response.url().clone());
+        if matches!(status, 401 | 403) {
+            let refusal = self.refusal(method, &url, response).await;
+            let detail =
+                if refusal.detail.is_empty() { "incorrect username or password".into() } else { refusal.detail };
+            return Err(RegistryError::Unauthorized { host: self.host(), detail });
+        }
+        if !(200..300).contains(&status) {
+            let mut refusal = self.refusal(method, &url, response).await;
+            refusal.request = format!("its token server's {}", refusal.request);
+            return Err(self.refused(refusal));
+        }
+        let body = self.body(response, "token", TOKEN_BYTES_MAX).await?;
+        let token: Option<Token> = serde_json::from_slice(&body).ok();
+        let token = token.and_then(|token| token.token.filter(|token| !token.is_empty()).or(token.access_token));
+        token.ok_or_else(|| RegistryError::Challenge {
+            host: self.host(),
+            reason: "its token server sent no token".into(),
+        })
+    }
+}
+
+fn challenges_of(response: &Response) -> Vec<Challenge> {
+    let values = response.headers().get_all(WWW_AUTHENTICATE).iter().filter(|_| response.status() == 401);
+    challenge::parse(values.filter_map(|value| value.to_str().ok()))
+}
+
+pub(super) fn bearer(token: &str) -> Option<HeaderValue> {
+    sensitive(&format!("Bearer {token}"))
+}
+
+fn sensitive(value: &str) -> Option<HeaderValue> {
+    let mut header = HeaderValue::from_str(value).ok()?;
+    header.set_sensitive(true);
+    Some(header)
+}

@@ -1,0 +1,58 @@
+//! Why skep does not use oci-client's `Client`: requirements from the other tests that it fails. If one of these tests fails after an
+//! upgrade, the crate has gained that feature, and the operation should move to it.
+
+use axum::http::StatusCode;
+use oci_client::client::{ClientConfig, ClientProtocol};
+use oci_client::secrets::RegistryAuth::Anonymous;
+use oci_client::{Client, Reference};
+
+use crate::support::*;
+
+fn client(registry: &Registry) -> (Client, Reference) {
+    skep_image::install_crypto_provider();
+    let config = ClientConfig { protocol: ClientProtocol::Http, ..ClientConfig::default() };
+    (config.try_into().unwrap(), format!("{}/app:latest", registry.address).parse().unwrap())
+}
+
+/// Compare `faults::manifests_and_configurations_have_limits`.
+#[tokio::test]
+async fn it_reads_a_manifest_of_any_size_into_memory() {
+    let registry = Registry::start().await;
+    registry.manifest_bytes(OCI_MANIFEST, vec![b' '; 16 << 20], &["latest"]);
+    let (client, image) = client(&registry);
+    assert_eq!(client.pull_manifest_raw(&image, &Anonymous, &[OCI_MANIFEST]).await.unwrap().0.len(), 16 << 20);
+}
+
+/// Compare `faults::a_registry_that_asks_for_patience_gets_some`. The errors lack the header, so no caller can honour it either.
+#[tokio::test]
+async fn no_operation_honours_retry_after() {
+    let registry = Registry::start().await;
+    let blob = registry.blob(b"blob".to_vec()).to_string();
+    registry.fault(|seen, _| {
+        let mut busy = text(StatusCode::TOO_MANY_REQUESTS, "");
+        busy.headers_mut().insert("retry-after", "7777777".parse().unwrap());
+        (seen.path != "/v2/").then_some(busy)
+    });
+    let (client, image) = client(&registry);
+    for error in [
+        client.fetch_manifest_digest(&image, &Anonymous).await.err(),
+        client.pull_manifest_raw(&image, &Anonymous, &[OCI_MANIFEST]).await.err(),
+        client.pull_blob_stream(&image, blob.as_str()).await.err(),
+        client.list_tags(&image, &Anonymous, None, None).await.err(),
+        client.blob_exists(&image, &blob).await.err(),
+        client.push_blob(&image, b"blob".to_vec(), &blob).await.err(),
+        client.push_manifest_raw(&image, b"{}".to_vec(), OCI_MANIFEST.parse().unwrap()).await.err(),
+    ] {
+        assert!(!format!("{:?}", error.unwrap()).contains("7777777"));
+    }
+}
+
+/// Compare `faults::redirects_that_lead_nowhere_are_refused` and the redirect rules: the crate has no setting for them.
+#[tokio::test]
+async fn it_follows_redirects_that_skep_refuses() {
+    let (registry, other) = (Registry::start().await, Registry::start().await);
+    let (blob, address) = (other.blob(b"blob".to_vec()).to_string(), other.address);
+    registry.fault(move |seen, _| Some(redirect(&format!("http://user:password@{address}{}", seen.path))));
+    let (client, image) = client(&registry);
+    assert!(client.pull_blob_stream(&image, blob.as_str()).await.is_ok());
+}
