@@ -2,7 +2,7 @@
 
 use skep_common::words;
 
-use crate::node::{Map, Mark, Node, Value};
+use crate::node::{Extent, Map, Mark, Node, Value};
 use crate::place::{Error, Place, Result};
 use crate::shorts;
 
@@ -91,8 +91,10 @@ fn each_value(mut node: Node, change: Change) -> Result<Node> {
     match &mut node.value {
         Value::Null => {}
         Value::Map(map) => {
+            let mut size = Extent::default();
             for entry in &mut map.0 {
                 entry.value.mark_kept(change).map_err(|error| error.below(&entry.key))?;
+                size.charge(entry.value.extent(), &entry.place)?;
             }
         }
         _ => return Err(node.not("a mapping")),
@@ -255,6 +257,8 @@ fn ports(node: Node) -> Result<Node> {
     let Value::List(items) = list(node)?.value else { return Err(Error::at(&place, "must be a list")) };
     let mut ports = Vec::new();
     for item in items {
+        // Each port becomes six values.
+        Extent::default().charge(Extent { values: 6 * ports.len(), ..Extent::default() }, &item.place)?;
         match item.as_text() {
             Some(text) => ports.extend(shorts::ports(&item.place, text)?),
             None if item.text_of("target").contains('-') => ports.extend(shorts::port_range(&item)?),

@@ -2,36 +2,54 @@
 
 use std::sync::Arc;
 
-use crate::Environment;
 use crate::interpolate::Interpolation;
-use crate::place::{Error, Place, Result};
+use crate::node::Extent;
+use crate::place::{Error, Place, Result, Warning};
+use crate::{Environment, text};
 
 const NO_STATEMENT: &str = "the line is no NAME=VALUE";
 
-/// The variables of a file. A name alone has the value that it has in `environment`, by which texts are completed, too.
+/// Adds the variables of a file to `found`, which holds those of earlier files. Values may refer to `environment`, or else to `found`.
+/// A name alone has the value that it has in `environment`.
 ///
 /// # Errors
-/// A line that is none.
-pub(crate) fn read(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
-    let file = Arc::from(file);
-    let mut known = environment.clone();
-    let mut found = Environment::new();
+/// A line is not a variable.
+pub(crate) fn read(
+    file: &str,
+    text: &str,
+    environment: &Environment,
+    found: &mut Environment,
+    warnings: &mut Vec<Warning>,
+) -> Result<()> {
+    let mut known = found.clone();
+    known.extend(environment.clone());
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut rest = text;
+    let (mut place, mut size) = (Place { file: Arc::from(file), line: 1 }, Extent::default());
+    let (mut rest, mut previous) = (text, text);
     while let Some(statement) = next(&mut rest) {
-        let line = 1 + text[..text.len() - statement.len()].matches('\n').count();
-        let place = Place { file: Arc::clone(&file), line };
-        let (name, value) = read_statement(statement, &mut rest, &known).map_err(|words| Error::at(&place, words))?;
-        let value = value.or_else(|| environment.get(&name).cloned());
-        if let Some(value) = value {
-            // What the caller has set comes first, also for those that come later in the file.
+        place.line += previous[..previous.len() - statement.len()].matches('\n').count();
+        previous = statement;
+        let mut interpolation = Interpolation::discreet(&known);
+        let (name, value) =
+            read_statement(statement, &mut rest, &mut interpolation).map_err(|words| Error::at(&place, words))?;
+        // What looks like a variable may be the rest of a password, so it is not quoted.
+        if !interpolation.take_warnings(&place).is_empty() {
+            let message = format!(
+                "the value of {name} refers to a variable that is not set, which becomes a blank string. For a literal $, write $$ \
+                 or put the value in single quotes."
+            );
+            warnings.push(Warning { place: Some(place.clone()), message });
+        }
+        if let Some(value) = value.or_else(|| environment.get(&name).cloned()) {
+            text::check(&value).map_err(|words| Error::at(&place, words))?;
+            size.charge(Extent { values: 1, bytes: value.len(), depth: 0 }, &place)?;
             if !environment.contains_key(&name) {
                 known.insert(name.clone(), value.clone());
             }
             found.insert(name, value);
         }
     }
-    Ok(found)
+    Ok(())
 }
 
 /// The variables of a file whose values are taken as they are (`format: raw`), as docker's `--env-file` does.
@@ -45,8 +63,9 @@ pub(crate) fn read_raw(file: &str, text: &str, environment: &Environment) -> Res
             continue;
         }
         let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value.to_owned())));
+        let place = Place { file: Arc::from(file), line: index + 1 };
+        text::check(line).map_err(|words| Error::at(&place, words))?;
         if name.is_empty() || name.contains(char::is_whitespace) {
-            let place = Place { file: Arc::from(file), line: index + 1 };
             return Err(Error::at(&place, NO_STATEMENT));
         }
         if let Some(value) = value.or_else(|| environment.get(name).cloned()) {
@@ -70,13 +89,14 @@ fn next<'a>(rest: &mut &'a str) -> Option<&'a str> {
 fn read_statement<'a>(
     statement: &'a str,
     rest: &mut &'a str,
-    known: &Environment,
+    interpolation: &mut Interpolation<'_>,
 ) -> Result<(String, Option<String>), String> {
     let (line, after) = statement.split_once('\n').unwrap_or((statement, ""));
     let line = line.trim_end_matches('\r');
     let end = line.find(['=', ':']).unwrap_or(line.len());
     let name = line[..end].trim();
     let name = name.strip_prefix("export ").map_or(name, str::trim_start);
+    text::check(name)?;
     let is_name = |character: char| character.is_alphanumeric() || "_.-[]".contains(character);
     if name.is_empty() || !name.chars().all(is_name) {
         return Err(NO_STATEMENT.to_owned());
@@ -90,14 +110,17 @@ fn read_statement<'a>(
         Some(quote @ ('"' | '\'')) => {
             let (inner, after) = quoted(&value[1..], quote)
                 .ok_or_else(|| format!("the value of {name} has a quote that is not closed"))?;
-            // What follows on the line is a comment.
-            let after = after.split_once('\n').map_or("", |(_, after)| after);
-            (if quote == '"' { expand(&unescaped(&inner), known)? } else { inner }, after)
+            if after.starts_with(|next: char| !next.is_whitespace() && next != '#') {
+                return Err(format!(
+                    "the value of {name} goes on after its closing quote: write \\{quote} for a quote within it"
+                ));
+            }
+            (if quote == '"' { interpolation.text(&unescaped(&inner))? } else { inner }, after)
         }
         _ => {
             let (value, after) = value.split_once('\n').unwrap_or((value, ""));
             let value = value.split(" #").next().unwrap_or_default().trim_end();
-            (expand(value, known)?, after)
+            (interpolation.text(value)?, after)
         }
     };
     *rest = after;
@@ -144,14 +167,15 @@ fn unescaped(text: &str) -> String {
     out
 }
 
-fn expand(text: &str, known: &Environment) -> Result<String, String> {
-    Interpolation::discreet(known).text(text)
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    fn read(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
+        let mut found = Environment::new();
+        super::read(file, text, environment, &mut found, &mut Vec::new()).map(|()| found)
+    }
 
     #[test]
     fn files_of_variables_are_read_as_compose_reads_them() {

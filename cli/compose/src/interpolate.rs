@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::Environment;
-use crate::node::{Node, Value};
+use crate::node::{BYTES_MAX, Node, Value};
 use crate::place::{Error, Place, Result, Warning};
 
 /// How deep words may stand in for each other.
@@ -16,11 +16,13 @@ pub(crate) struct Interpolation<'a> {
     missing: BTreeSet<String>,
     /// An error does not quote the text.
     is_discreet: bool,
+    /// The bytes that variables have expanded to so far.
+    expanded: usize,
 }
 
 impl<'a> Interpolation<'a> {
     pub(crate) fn new(environment: &'a Environment) -> Self {
-        Self { environment, missing: BTreeSet::new(), is_discreet: false }
+        Self { environment, missing: BTreeSet::new(), is_discreet: false, expanded: 0 }
     }
 
     /// For texts that may be passwords.
@@ -51,12 +53,16 @@ impl<'a> Interpolation<'a> {
                 .try_for_each(|entry| self.node(&mut entry.value, warnings).map_err(|error| error.below(&entry.key))),
             Value::Text(text) if !text.contains('$') => Ok(()),
             Value::Text(text) => {
-                let known = self.missing.clone();
                 *text = self.text(text).map_err(|words| Error::at(&node.place, words))?;
-                warnings.extend(self.missing.difference(&known).map(|name| unset(&node.place, name)));
+                warnings.extend(self.take_warnings(&node.place));
                 Ok(())
             }
         }
+    }
+
+    /// A warning for each unset variable since the last call.
+    pub(crate) fn take_warnings(&mut self, place: &Place) -> Vec<Warning> {
+        std::mem::take(&mut self.missing).iter().map(|name| unset(place, name)).collect()
     }
 
     /// One text.
@@ -78,6 +84,7 @@ impl<'a> Interpolation<'a> {
         }
         let (mut out, mut rest) = (String::new(), text);
         while let Some((before, after)) = rest.split_once('$') {
+            let length = out.len();
             out.push_str(before);
             if let Some(after) = after.strip_prefix('$') {
                 out.push('$');
@@ -92,6 +99,10 @@ impl<'a> Interpolation<'a> {
                 // Before anything else it is a sign as others: `$(date)`, `^word$`.
                 out.push_str(&if name.is_empty() { "$".to_owned() } else { self.value(name) });
                 rest = after;
+            }
+            self.expanded += out.len() - length;
+            if self.expanded > BYTES_MAX {
+                return Err(format!("variables expand to more than {} MiB", BYTES_MAX >> 20));
             }
         }
         out.push_str(rest);

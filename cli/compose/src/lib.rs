@@ -14,6 +14,9 @@
 
 mod canonical;
 mod dotenv;
+mod enums;
+mod extends;
+mod include;
 mod interpolate;
 mod load;
 mod merge;
@@ -29,9 +32,11 @@ mod read;
 mod shorts;
 #[cfg(test)]
 mod tests;
+mod text;
 pub mod values;
 mod yaml;
 
+pub use crate::text::decode;
 pub use load::{Loaded, Request, complete, load};
 pub use place::{Error, Place, Result, Warning};
 pub use project::{DEFAULT_NETWORK, Project, Source, is_name, restarts_with};

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use skep_common::mount_point;
+
 use crate::node::{Map, Mark, Node, Value};
 use crate::place::{Error, Result};
 
@@ -38,8 +40,10 @@ pub(crate) fn over(below: Node, above: Node, path: &[&str]) -> Result<Node> {
 }
 
 fn maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {
+    let indexes: BTreeMap<String, usize> =
+        below.0.iter().zip(0..).map(|(entry, index)| (entry.key.clone(), index)).collect();
     for entry in above.0 {
-        let Some(index) = below.0.iter().position(|other| other.key == entry.key) else {
+        let Some(&index) = indexes.get(&entry.key) else {
             below.0.push(entry);
             continue;
         };
@@ -113,7 +117,10 @@ fn identity(path: &[&str]) -> Option<Identity> {
     Some(match path {
         ["networks", _, "ipam", "config"] => |item| item.text_of("subnet").to_owned(),
         ["services", _, "ports"] => port,
-        ["services", _, "volumes" | "devices"] => |item| item.text_of("target").to_owned(),
+        ["services", _, "volumes" | "devices"] => |item| {
+            let target = item.text_of("target");
+            mount_point::target(target).unwrap_or_else(|| target.to_owned())
+        },
         ["services", _, "secrets"] => |item| file_below("/run/secrets", item),
         ["services", _, "configs"] => |item| file_below("/", item),
         ["services", _, "env_file"] => |item| item.text_of("path").to_owned(),

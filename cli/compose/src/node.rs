@@ -22,6 +22,34 @@ pub(crate) enum Mark {
     Override,
 }
 
+/// The size of a tree.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Extent {
+    pub(crate) values: usize,
+    /// Of keys and texts.
+    pub(crate) bytes: usize,
+    pub(crate) depth: usize,
+}
+
+/// The most values that aliases, `extends`, `include` or port ranges may expand to.
+const VALUES_MAX: usize = 1_000_000;
+/// The most bytes of text that they, or variables, may expand to.
+pub(crate) const BYTES_MAX: usize = 64 << 20;
+
+impl Extent {
+    /// Adds to a running total, and refuses one that no project needs.
+    pub(crate) fn charge(&mut self, more: Extent, place: &Place) -> Result<(), Error> {
+        (self.values, self.bytes) = (self.values + more.values, self.bytes + more.bytes);
+        if self.values > VALUES_MAX {
+            return Err(Error::at(place, format!("there are more than {VALUES_MAX} values")));
+        }
+        if self.bytes > BYTES_MAX {
+            return Err(Error::at(place, format!("the values expand to more than {} MiB", BYTES_MAX >> 20)));
+        }
+        Ok(())
+    }
+}
+
 /// What a node holds.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) enum Value {
@@ -157,16 +185,18 @@ impl Node {
         if rest.is_empty() { Some(&entry.place) } else { entry.value.place_of(rest) }
     }
 
-    /// How many values there are in it, and how deep the deepest of them is.
-    pub(crate) fn extent(&self) -> (usize, usize) {
-        let of = |(size, depth): (usize, usize), inner: &Node| {
-            let (more, below) = inner.extent();
-            (size + more, depth.max(below + 1))
+    /// Its size with everything below it.
+    pub(crate) fn extent(&self) -> Extent {
+        let add = |sum: Extent, (key, inner): (&str, &Node)| {
+            let inner = inner.extent();
+            let depth = sum.depth.max(inner.depth + 1);
+            Extent { values: sum.values + inner.values, bytes: sum.bytes + key.len() + inner.bytes, depth }
         };
+        let own = Extent { values: 1, bytes: self.as_text().map_or(0, str::len), depth: 0 };
         match &self.value {
-            Value::Null | Value::Text(_) => (1, 0),
-            Value::List(list) => list.iter().fold((1, 0), of),
-            Value::Map(map) => map.0.iter().map(|entry| &entry.value).fold((1, 0), of),
+            Value::Null | Value::Text(_) => own,
+            Value::List(list) => list.iter().map(|item| ("", item)).fold(own, add),
+            Value::Map(map) => map.0.iter().map(|entry| (entry.key.as_str(), &entry.value)).fold(own, add),
         }
     }
 

@@ -98,7 +98,12 @@ impl serde::de::Error for Error {
         Self::new(message.to_string())
     }
 
-    fn unknown_field(field: &str, _: &'static [&'static str]) -> Self {
-        Self::new(format!("additional properties '{field}' not allowed"))
+    fn unknown_field(field: &str, known: &'static [&'static str]) -> Self {
+        let hint = match skep_common::suggest::closest(field, known.iter().copied()) {
+            Some(key) => format!(": did you mean '{key}'?"),
+            None if known.contains(&"services") => ": a service belongs below `services:`".to_owned(),
+            None => String::new(),
+        };
+        Self::new(format!("additional properties '{field}' not allowed{hint}"))
     }
 }

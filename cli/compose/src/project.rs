@@ -66,6 +66,9 @@ pub(crate) struct Context<'a> {
 impl Project {
     pub(crate) fn new(tree: Node, context: Context<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
         let Context { request, name, usual_name, environment } = context;
+        if !request.is_raw {
+            crate::enums::check(&tree)?;
+        }
         let Model { name: said, services, networks, volumes, secrets, configs, models } = read::read(&tree)?;
         let usual_name = usual_name.into_iter().chain([said]).find(|name| !name.is_empty());
         let usual_name = usual_name.unwrap_or_else(|| name_of(&request.directory));
@@ -102,7 +105,7 @@ impl Project {
         if let Some((name, _)) = project.services.iter().find(|(_, service)| !service.models.is_empty()) {
             return Err(project.refused(&["services", name, "models"], words));
         }
-        project.complete_services(request)?;
+        project.complete_services(request, warnings)?;
         project.name_resources();
         project.check(warnings)?;
         Ok(project)
@@ -207,7 +210,7 @@ impl Project {
         all.map(|(name, service)| (name.as_str(), service.depends_on.keys().map(String::as_str).collect())).collect()
     }
 
-    fn complete_services(&mut self, request: &Request<'_>) -> Result<()> {
+    fn complete_services(&mut self, request: &Request<'_>, warnings: &mut Vec<Warning>) -> Result<()> {
         let mut uses_default = false;
         for (name, service) in &mut self.services {
             depend_on_named(service);
@@ -215,7 +218,7 @@ impl Project {
                 service.networks.insert(DEFAULT_NETWORK.to_owned(), None);
             }
             uses_default |= service.networks.contains_key(DEFAULT_NETWORK);
-            complete_variables(service, &self.environment, request)
+            complete_variables(service, &self.environment, request, warnings)
                 .map_err(|error| located(&self.tree, error, &["services", name, "env_file"]))?;
             if service.pull_policy.as_deref() == Some("if_not_present") {
                 service.pull_policy = Some("missing".to_owned());
@@ -242,7 +245,7 @@ impl Project {
     }
 
     fn check(&mut self, warnings: &mut Vec<Warning>) -> Result<()> {
-        let known: Vec<String> = self.services.keys().cloned().collect();
+        let known: BTreeSet<String> = self.services.keys().cloned().collect();
         for service in self.services.values_mut() {
             service.depends_on.retain(|name, dependency| dependency.required || known.contains(name));
         }
@@ -323,8 +326,12 @@ fn with_their_like(services: &BTreeMap<String, Service>, named: &[String]) -> BT
 
 /// What a project is called after its directory.
 pub(crate) fn name_of(directory: &Path) -> String {
-    let name = directory.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let name: String = name.chars().filter(|character| is_of_names(*character)).collect();
+    normalised_name(&directory.file_name().unwrap_or_default().to_string_lossy())
+}
+
+/// Lower case, without the characters that a project name may not have.
+pub(crate) fn normalised_name(name: &str) -> String {
+    let name: String = name.to_lowercase().chars().filter(|character| is_of_names(*character)).collect();
     name.trim_start_matches(['-', '_']).to_owned()
 }
 
@@ -363,22 +370,29 @@ fn depend_on_named(service: &mut Service) {
 }
 
 /// Variables of files come first, those of the service over them; without a value they are the caller's.
-fn complete_variables(service: &mut Service, environment: &Environment, request: &Request<'_>) -> Result<()> {
-    let mut variables = BTreeMap::new();
-    for file in &service.env_file {
+fn complete_variables(
+    service: &mut Service,
+    environment: &Environment,
+    request: &Request<'_>,
+    warnings: &mut Vec<Warning>,
+) -> Result<()> {
+    let mut found = Environment::new();
+    for file in std::mem::take(&mut service.env_file) {
         let path = Path::new(&file.path);
-        if !file.required && (request.read)(path).is_err() {
+        if !file.required && (request.read)(path).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
             continue;
         }
         let text = load::read(request, path)?;
-        let found = match file.format.as_deref() {
-            Some("raw") => dotenv::read_raw(&file.path, &text, environment)?,
+        // Values in the file may refer to the project's variables, or else to the service's.
+        let own = service.environment.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
+        let known: Environment = own.chain(environment.clone()).collect();
+        match file.format.as_deref() {
+            Some("raw") => found.extend(dotenv::read_raw(&file.path, &text, environment)?),
             Some(format) => return Err(Error::new(format!("unsupported env_file format {format:?}: it is raw"))),
-            None => dotenv::read(&file.path, &text, environment)?,
-        };
-        variables.extend(found.into_iter().map(|(name, value)| (name, Some(value))));
+            None => dotenv::read(&file.path, &text, &known, &mut found, warnings)?,
+        }
     }
-    service.env_file.clear();
+    let mut variables: BTreeMap<_, _> = found.into_iter().map(|(name, value)| (name, Some(value))).collect();
     for (name, value) in std::mem::take(&mut service.environment) {
         let value = value.or_else(|| environment.get(&name).cloned());
         variables.insert(name, value);
@@ -386,7 +400,7 @@ fn complete_variables(service: &mut Service, environment: &Environment, request:
     service.environment = variables;
     let mut labels = BTreeMap::new();
     for path in std::mem::take(&mut service.label_file) {
-        labels.extend(dotenv::read(&path, &load::read(request, Path::new(&path))?, environment)?);
+        dotenv::read(&path, &load::read(request, Path::new(&path))?, environment, &mut labels, warnings)?;
     }
     labels.append(&mut service.labels);
     service.labels = labels;

@@ -35,7 +35,9 @@ macro_rules! numbers {
             let text = word(self)?;
             match text.trim().parse::<$kind>() {
                 Ok(number) => visitor.$visit(number),
-                Err(_) => Err(Error::at(&self.place, format!("{text:?} is no number that it could be"))),
+                Err(_) if text.trim().parse::<i128>().is_ok() => Err(Error::at(&self.place, format!("{text} is out of range"))),
+                Err(_) if text.trim().parse::<f64>().is_ok() => Err(Error::at(&self.place, format!("{text} is not a whole number"))),
+                Err(_) => Err(Error::at(&self.place, format!("{text:?} is not a number"))),
             }
         }
     )+};

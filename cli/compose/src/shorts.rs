@@ -3,7 +3,7 @@
 use skep_common::port::{parse_range, split_protocol};
 
 use crate::node::{Map, Node, Value};
-use crate::place::{Error, Place, Result};
+use crate::place::{Error, Place, Result, Warning};
 
 /// `[[HOST:]PUBLISHED:]TARGET[/PROTOCOL]`, of which each may be a range: a port for each.
 ///
@@ -95,11 +95,10 @@ pub(crate) fn volume(place: &Place, text: &str) -> Result<Node> {
             "ro" => read_only = "true",
             "rw" => read_only = "",
             "nocopy" => no_copy = "true",
-            // They were for machines that share files with a virtual one.
-            "cached" | "consistent" | "delegated" => {}
             "z" | "Z" => bind.push(("selinux", option)),
             "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => bind.push(("propagation", option)),
-            _ => return Err(invalid(&format!("unknown option {option:?}"))),
+            // Consistency options are for Docker Desktop. See `unknown_volume_options` for the rest.
+            _ => {}
         }
     }
     let mut mount =
@@ -114,6 +113,23 @@ pub(crate) fn volume(place: &Place, text: &str) -> Result<Node> {
         }
     }
     Ok(mount)
+}
+
+/// A warning for each option of a short volume that Compose ignores.
+pub(crate) fn unknown_volume_options(document: &Node) -> Vec<Warning> {
+    const KNOWN: &str = "ro rw nocopy cached consistent delegated z Z private rprivate shared rshared slave rslave";
+    let services = document.get("services").and_then(Node::as_map).into_iter().flat_map(|services| &services.0);
+    let volumes = services.filter_map(|service| service.value.get("volumes")?.as_list()).flatten();
+    let mut warnings = Vec::new();
+    for (volume, text) in volumes.filter_map(|volume| Some((volume, volume.as_text()?))) {
+        for option in text.split(':').nth(2).unwrap_or_default().split(',') {
+            if !option.is_empty() && !KNOWN.split(' ').any(|known| known == option) {
+                let message = format!("volume {text}: the unknown option {option:?} is ignored");
+                warnings.push(Warning { place: Some(volume.place.clone()), message });
+            }
+        }
+    }
+    warnings
 }
 
 /// `SOURCE[:TARGET[:PERMISSIONS]]`, or the name of a device of the Container Device Interface.

@@ -1,6 +1,8 @@
 //! The specification's rules, each by a file that follows it.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+mod compatibility;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -53,7 +55,7 @@ fn errors_and_warnings_name_the_line() {
     for (keys, expected) in [
         ("imagee: x", "/p/compose.yaml:4: services.web: additional properties 'imagee' not allowed"),
         ("privileged: maybe", "/p/compose.yaml:4: services.web.privileged: \"maybe\" is neither true nor false"),
-        ("deploy:\n  replicas: many", "/p/compose.yaml:5: services.web.deploy.replicas: \"many\" is no number"),
+        ("deploy:\n  replicas: many", "/p/compose.yaml:5: services.web.deploy.replicas: \"many\" is not a number"),
         ("environment: {B: \"${C:?say it}\"}", "/p/compose.yaml:4: services.web.environment.B: required variable C"),
         ("networks: [front]", "/p/compose.yaml:4: services.web.networks: service \"web\" refers to undefined network"),
         ("ports: [\"80:x\"]", "/p/compose.yaml:4: services.web.ports: invalid port \"80:x\""),
@@ -175,7 +177,7 @@ fn other_projects_are_included_with_their_own_directory_and_variables() {
 }
 
 #[test]
-fn what_is_included_is_not_changed_unawares() {
+fn two_includes_may_only_define_a_service_in_the_same_way() {
     let included = "services:\n  log: {image: log}\n  db: {image: db, group_add: [a]}\n";
     let with = |own: &str| {
         let text = format!("include: [a.yaml, b.yaml]\nservices:\n  web: {{image: web}}\n  {own}\n");
@@ -185,8 +187,16 @@ fn what_is_included_is_not_changed_unawares() {
     // By two ways, and here once more, it is the same one.
     let project = with("db: {group_add: [a], image: db}").unwrap().project;
     assert_eq!((project.services.len(), project.services["db"].group_add.len()), (3, 1));
-    let error = with("db: {tty: true}").unwrap_err();
-    assert!(error.starts_with("/p/compose.yaml:4: services.db: conflicts with what is included from /p/a.yaml:3: "));
+    let other = [
+        ("/p/compose.yaml", "include: [a.yaml, b.yaml]"),
+        ("/p/a.yaml", included),
+        ("/p/b.yaml", "services: {db: {}}"),
+    ];
+    let error = loaded(&other, |_| {}).unwrap_err();
+    assert!(
+        error.starts_with("/p/b.yaml:1: services.db: conflicts with what is included from /p/a.yaml:3: "),
+        "{error}"
+    );
 }
 
 #[test]

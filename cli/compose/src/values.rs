@@ -49,12 +49,30 @@ amounts! {
         "-1" => Ok(-1),
         text => human::parse_binary_size(text).map_err(|error| error.to_string()),
     },
-    Nanoseconds: |text| duration::parse_nanoseconds(text).map_err(|error| error.to_string()),
+    Nanoseconds: nanoseconds,
     Microseconds: |text| text.parse::<i64>().or_else(|_| {
         duration::parse_nanoseconds(text).map(|time| time / 1_000).map_err(|error| error.to_string())
     }),
     Cpus: |text| limits::parse_cpus(text).map_err(|error| error.to_string()),
     FileMode: |text| file_mode(text).ok_or_else(|| format!("{text:?} is no octal mode")),
+}
+
+/// Go's durations, which in Compose may begin with weeks and days: `1w2d3h`.
+fn nanoseconds(text: &str) -> Result<i64, String> {
+    let (mut total, mut rest) = (0_i64, text);
+    for (unit, hours) in [('w', 7 * 24), ('d', 24)] {
+        if let Some((count, after)) = rest.split_once(unit)
+            && let Ok(time) = duration::parse_nanoseconds(&format!("{count}h"))
+        {
+            (total, rest) = (total.saturating_add(time.saturating_mul(hours)), after);
+        }
+    }
+    match rest {
+        "" if !text.is_empty() => Ok(total),
+        rest => {
+            duration::parse_nanoseconds(rest).map(|time| total.saturating_add(time)).map_err(|error| error.to_string())
+        }
+    }
 }
 
 /// People write `555` for what `docker stack config` writes as `365`. Without a nought before it, it is octal where that lets

@@ -5,14 +5,12 @@ use std::sync::Arc;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput, Tag};
 
-use crate::node::{Entry, Map, Mark, Node, Value};
+use crate::node::{Entry, Extent, Map, Mark, Node, Value};
 use crate::place::{Error, Place, Result};
+use crate::text;
 
 /// How deep values may be within others.
 const DEPTH_MAX: usize = 64;
-
-/// How many values a file may have once its aliases are what they stand for.
-const SIZE_MAX: usize = 1_000_000;
 
 /// How many bytes are read in all for lines that lack indentation: after each, the file is read anew.
 const REREAD_MAX: usize = 16 << 20;
@@ -29,15 +27,29 @@ const MERGE: &str = "<<";
 /// It is not YAML, or larger than any project.
 pub(crate) fn read(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
     let text = indented(text.strip_prefix('\u{feff}').unwrap_or(text));
-    let mut reader = Reader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: 0 };
-    let mut documents = Vec::new();
-    loop {
-        match reader.event()?.0 {
-            Event::StreamEnd => return Ok(documents),
-            Event::DocumentStart(_) => documents.push(reader.node(0)?),
-            _ => {}
+    let mut reader =
+        Reader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: Extent::default() };
+    reader.documents().map_err(|error| {
+        // Text that was copied from a web page.
+        match text.lines().position(|line| line.trim_start_matches(' ').starts_with('\u{a0}')) {
+            Some(index) => {
+                let words = "yaml: the line is indented with no-break spaces (U+00A0): replace them by spaces";
+                Error::at(&Place { file: Arc::clone(file), line: index + 1 }, words)
+            }
+            None => error,
         }
+    })
+}
+
+/// Inserts what YAML 1.2 requires and Go's parser does not: a blank before a comment, quotes around a lone `-` in brackets.
+fn repaired(text: &str, problem: &str, line: usize, column: usize) -> Option<String> {
+    let start: usize = text.split_inclusive('\n').take(line).map(str::len).sum();
+    let (before, rest) = text.split_at(start + text[start..].char_indices().nth(column)?.0);
+    if problem.starts_with("comments must be separated") && rest.starts_with('#') {
+        return Some(format!("{before} {rest}"));
     }
+    let rest = rest.strip_prefix('-').filter(|rest| rest.starts_with([',', ']', '}']))?;
+    Some(format!("{before}'-'{rest}"))
 }
 
 /// Within brackets and quotes, where it means nothing, docker asks for no indentation. YAML does: lines get what they lack.
@@ -52,6 +64,10 @@ fn indented(text: &str) -> String {
         read += text.len();
         let Some(error) = Parser::new_from_str(&text).find_map(|event| event.err()) else { break };
         let (line, column) = (error.marker().line().saturating_sub(1), error.marker().col());
+        if let Some(repaired) = repaired(&text, error.info(), line, column) {
+            text = repaired;
+            continue;
+        }
         let lines = text.split_inclusive('\n');
         let lacking = match error.info() {
             "invalid indentation" | "invalid indentation in flow construct" => line..=line,
@@ -91,10 +107,22 @@ struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     file: &'a Arc<str>,
     anchors: BTreeMap<usize, Node>,
-    size: usize,
+    size: Extent,
 }
 
 impl<'a> Reader<'a> {
+    /// Empty documents, as after a final `---`, are left out.
+    fn documents(&mut self) -> Result<Vec<Node>> {
+        let mut documents = Vec::new();
+        loop {
+            match self.event()?.0 {
+                Event::StreamEnd => return Ok(documents),
+                Event::DocumentStart(_) => documents.extend(Some(self.node(0)?).filter(|it| it.value != Value::Null)),
+                _ => {}
+            }
+        }
+    }
+
     fn event(&mut self) -> Result<(Event<'a>, Place)> {
         match self.parser.next_event() {
             Some(Ok((event, span))) => Ok((event, self.place(span))),
@@ -116,7 +144,13 @@ impl<'a> Reader<'a> {
     }
 
     fn node_of(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<Node> {
-        self.count((1, depth), &place)?;
+        let bytes = match &event {
+            Event::Scalar(text, ..) => {
+                text::check(text).map(|()| text.len()).map_err(|words| Error::at(&place, words))?
+            }
+            _ => 0,
+        };
+        self.count(Extent { values: 1, bytes, depth }, &place)?;
         let (anchor, tag, value) = match event {
             Event::Alias(anchor) => return self.alias(anchor, depth, &place),
             Event::Scalar(text, style, anchor, tag) => {
@@ -140,20 +174,16 @@ impl<'a> Reader<'a> {
         let Some(extent) = self.anchors.get(&anchor).map(Node::extent) else {
             return Err(Error::at(place, "yaml: an alias stands for what it is in"));
         };
-        self.count((extent.0, depth + extent.1), place)?;
+        self.count(Extent { depth: depth + extent.depth, ..extent }, place)?;
         Ok(self.anchors.get(&anchor).cloned().unwrap_or_default())
     }
 
     /// Takes so many more values, the deepest of them so deep.
-    fn count(&mut self, (more, depth): (usize, usize), place: &Place) -> Result<()> {
-        self.size += more;
-        if depth > DEPTH_MAX {
+    fn count(&mut self, more: Extent, place: &Place) -> Result<()> {
+        if more.depth > DEPTH_MAX {
             return Err(Error::at(place, format!("values are more than {DEPTH_MAX} deep within others")));
         }
-        if self.size > SIZE_MAX {
-            return Err(Error::at(place, format!("there are more than {SIZE_MAX} values")));
-        }
-        Ok(())
+        self.size.charge(more, place)
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>> {
@@ -167,20 +197,24 @@ impl<'a> Reader<'a> {
     }
 
     fn map(&mut self, depth: usize) -> Result<Map> {
-        let (mut map, mut inherited) = (Map::default(), Vec::new());
+        let (mut map, mut inherited, mut lines) = (Map::default(), Vec::new(), BTreeMap::new());
         loop {
             let (key, place) = match self.event()? {
                 (Event::MappingEnd, _) => break,
-                (Event::Scalar(key, ..), place) => (key.into_owned(), place),
-                (_, place) => return Err(Error::at(&place, "yaml: a key has to be a word")),
+                // As text, also where a value would be null.
+                (Event::Scalar(key, _, 0, _), place) if is_null(&key) => (key.into_owned(), place),
+                (event, place) => match self.node_of(event, place.clone(), depth)?.value {
+                    Value::Text(key) => (key, place),
+                    _ => return Err(Error::at(&place, "yaml: a key must be text, not a list or a mapping")),
+                },
             };
             let value = self.node(depth)?;
             if key == MERGE {
                 inherited.push(value);
                 continue;
             }
-            if let Some(before) = map.entry(&key) {
-                let words = format!("mapping key {key:?} already defined at line {}", before.place.line);
+            if let Some(line) = lines.insert(key.clone(), place.line) {
+                let words = format!("mapping key {key:?} already defined at line {line}");
                 return Err(Error::at(&place, words));
             }
             map.0.push(Entry { key, place, value });

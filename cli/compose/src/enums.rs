@@ -1,0 +1,50 @@
+//! Validates the keys of a service that take one of a fixed set of words, which the model keeps as text.
+
+use crate::node::{Node, Value};
+use crate::place::{Error, Result};
+
+const ORDERS: &[&str] = &["start-first", "stop-first"];
+const FAILURE_ACTIONS: &[&str] = &["continue", "pause", "rollback"];
+
+/// Paths below a service; lists are entered.
+const ENUMS: &[(&str, &[&str])] = &[
+    ("cgroup", &["host", "private"]),
+    ("deploy.endpoint_mode", &["vip", "dnsrr"]),
+    ("deploy.mode", &["replicated", "global", "replicated-job", "global-job"]),
+    // Compose also takes the words of `restart` here.
+    ("deploy.restart_policy.condition", &["none", "on-failure", "any", "no", "always", "unless-stopped"]),
+    ("deploy.rollback_config.failure_action", FAILURE_ACTIONS),
+    ("deploy.rollback_config.order", ORDERS),
+    ("deploy.update_config.failure_action", FAILURE_ACTIONS),
+    ("deploy.update_config.order", ORDERS),
+    ("ports.mode", &["ingress", "host"]),
+    ("ports.protocol", &["tcp", "udp", "sctp"]),
+    ("volumes.bind.propagation", &["private", "rprivate", "shared", "rshared", "slave", "rslave"]),
+    ("volumes.bind.recursive", &["enabled", "disabled", "writable", "readonly"]),
+    ("volumes.bind.selinux", &["z", "Z"]),
+    ("volumes.type", &["bind", "volume", "tmpfs", "image", "cluster", "npipe"]),
+];
+
+pub(crate) fn check(project: &Node) -> Result<()> {
+    for service in project.get("services").and_then(Node::as_map).iter().flat_map(|services| &services.0) {
+        for (path, words) in ENUMS {
+            check_at(&service.value, path, words)
+                .map_err(|error| error.below(path).below(&service.key).below("services"))?;
+        }
+    }
+    Ok(())
+}
+
+fn check_at(node: &Node, path: &str, words: &[&str]) -> Result<()> {
+    let (key, rest) = path.split_once('.').unwrap_or((path, ""));
+    match &node.value {
+        Value::List(items) => items.iter().try_for_each(|item| check_at(item, path, words)),
+        Value::Map(map) => map.get(key).map_or(Ok(()), |inner| check_at(inner, rest, words)),
+        Value::Text(text)
+            if path.is_empty() && !text.is_empty() && !words.iter().any(|word| word.eq_ignore_ascii_case(text)) =>
+        {
+            Err(Error::at(&node.place, format!("{text:?} is not one of {}", words.join(", "))))
+        }
+        Value::Text(_) | Value::Null => Ok(()),
+    }
+}

@@ -1,0 +1,91 @@
+//! Resolves `extends`. Each file is read once and each service is resolved once, so long chains take linear time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use crate::load::Loader;
+use crate::node::Node;
+use crate::paths::Base;
+use crate::place::{Error, Result};
+use crate::{Environment, merge};
+
+/// The services of each file that was needed, by name. A resolved service replaces its definition.
+type Files = BTreeMap<PathBuf, BTreeMap<String, Node>>;
+
+fn services_of(document: &Node) -> impl Iterator<Item = (String, Node)> {
+    let services = document.get("services").and_then(Node::as_map).into_iter().flat_map(|services| &services.0);
+    services.map(|entry| (entry.key.clone(), entry.value.clone()))
+}
+
+impl Loader<'_> {
+    /// Merges each service of `document` over the one that it extends, which may be an `included` one.
+    pub(crate) fn extend(
+        &mut self,
+        document: &mut Node,
+        included: &Node,
+        path: &Path,
+        base: &Base,
+        environment: &Environment,
+    ) -> Result<()> {
+        let extends = |service: &Node| service.get("extends").is_some();
+        if !document.get("services").and_then(Node::as_map).is_some_and(|all| all.0.iter().any(|it| extends(&it.value)))
+        {
+            return Ok(());
+        }
+        let mut files = Files::from([(path.to_owned(), services_of(included).chain(services_of(document)).collect())]);
+        let Some(services) = document.as_map_mut().and_then(|top| top.get_mut("services")?.as_map_mut()) else {
+            return Ok(());
+        };
+        for entry in services.0.iter_mut().filter(|entry| extends(&entry.value)) {
+            entry.value = self.resolve(&mut files, (path.to_owned(), entry.key.clone()), base, environment)?;
+        }
+        Ok(())
+    }
+
+    fn resolve(
+        &mut self,
+        files: &mut Files,
+        start: (PathBuf, String),
+        base: &Base,
+        environment: &Environment,
+    ) -> Result<Node> {
+        let (mut here, mut base) = (start, self.base(&base.directory));
+        let (mut chain, mut seen) = (Vec::new(), BTreeSet::new());
+        // Down the chain, to a service that extends no other.
+        let mut resolved = loop {
+            let mut service =
+                files.get(&here.0).and_then(|services| services.get(&here.1)).cloned().unwrap_or_default();
+            let Some(extends) = service.as_map_mut().and_then(|service| service.remove("extends")) else {
+                break service;
+            };
+            let name = &here.1;
+            if !seen.insert(here.clone()) {
+                return Err(Error::at(&extends.place, format!("Circular reference: service {name:?} extends itself")));
+            }
+            let (other, mut file) = (extends.text_of("service").to_owned(), here.0.clone());
+            if !extends.text_of("file").is_empty() {
+                file = base.resolve(extends.text_of("file"));
+                base = self.base(file.parent().unwrap_or(&base.directory));
+            }
+            if !files.contains_key(&file) {
+                let mut documents = self.documents(&file, &base, environment)?.into_iter();
+                let whole = documents.try_fold(Node::default(), |whole, document| merge::over(whole, document, &[]))?;
+                files.insert(file.clone(), services_of(&whole).collect());
+            }
+            if !files.get(&file).is_some_and(|services| services.contains_key(&other)) {
+                let words =
+                    format!("cannot extend service {name:?}: service {other:?} not found in {}", file.display());
+                return Err(Error::at(&extends.place, words));
+            }
+            chain.push((std::mem::replace(&mut here, (file, other)), service));
+        };
+        for ((file, name), service) in chain.into_iter().rev() {
+            // `!reset` in the extended service applies to its own files only.
+            merge::settle(&mut resolved, &["services", &name]);
+            self.copied.charge(resolved.extent(), &service.place)?;
+            resolved = merge::over(resolved, service, &["services", &name])?;
+            files.entry(file).or_default().insert(name, resolved.clone());
+        }
+        Ok(resolved)
+    }
+}

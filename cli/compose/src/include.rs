@@ -1,0 +1,121 @@
+//! Resolves `include`. Each included file is a project with its own directory and variables, and is loaded once.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use crate::load::{Loader, read_env_files};
+use crate::node::{Entry, Map, Node, Value};
+use crate::paths::Base;
+use crate::place::{Error, Result};
+use crate::{Environment, merge};
+
+/// The sections that an included project contributes.
+const RESOURCES: [&str; 6] = ["services", "networks", "volumes", "secrets", "configs", "models"];
+const DEPTH_MAX: usize = 100;
+
+/// The includes of one project.
+#[derive(Default)]
+pub(crate) struct Includes {
+    /// The files of the includes that are being loaded, outermost first.
+    open: Vec<Vec<PathBuf>>,
+    /// By files, project directory and variables.
+    loaded: BTreeMap<(Vec<PathBuf>, PathBuf, Environment), Node>,
+}
+
+impl Loader<'_> {
+    /// Removes `include` from `document`, and returns the resources of all that it names.
+    pub(crate) fn take_includes(
+        &mut self,
+        document: &mut Node,
+        base: &Base,
+        environment: &Environment,
+    ) -> Result<Node> {
+        let mut all = Node::new(&document.place, Value::Map(Map::default()));
+        let Some(include) = document.as_map_mut().and_then(|top| top.remove("include")) else { return Ok(all) };
+        for one in include.as_list().ok_or_else(|| include.not("a list").below("include"))? {
+            let mut included = self.include(one, base, environment)?;
+            drop_equal(&mut included, &all);
+            if let Some((section, entry, earlier)) = shared(&included, &all).next() {
+                let words =
+                    format!("conflicts with what is included from {}: define it in one of them only", earlier.place);
+                return Err(Error::at(&entry.place, words).below(&entry.key).below(section));
+            }
+            all = merge::over(all, included, &[])?;
+        }
+        Ok(all)
+    }
+
+    fn include(&mut self, one: &Node, base: &Base, environment: &Environment) -> Result<Node> {
+        let resolved = |node: Option<&Node>| -> Vec<PathBuf> {
+            let items = node.map_or(&[][..], |node| node.as_list().unwrap_or(std::slice::from_ref(node)));
+            items.iter().filter_map(Node::as_text).map(|path| base.resolve(path)).collect()
+        };
+        let files = resolved(one.get("path").or(Some(one)));
+        let first = files.first().ok_or_else(|| Error::at(&one.place, "include: a path is missing"))?;
+        let open = &self.includes.open;
+        if let Some(start) = open.iter().position(|other| *other == files) {
+            let names = |files: &Vec<PathBuf>| {
+                files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(" + ")
+            };
+            let chain: Vec<String> = open[start..].iter().chain([&files]).map(names).collect();
+            return Err(Error::at(&one.place, format!("include cycle detected: {}", chain.join(" -> "))));
+        }
+        if open.len() >= DEPTH_MAX {
+            return Err(Error::at(&one.place, format!("includes are nested more than {DEPTH_MAX} deep")));
+        }
+        let own = self.base(&match one.text_of("project_directory") {
+            "" => first.parent().unwrap_or(&base.directory).to_owned(),
+            directory => base.resolve(directory),
+        });
+        let mut environment = environment.clone();
+        read_env_files(
+            &mut environment,
+            &own.directory,
+            &resolved(one.get("env_file")),
+            self.request.read,
+            &mut self.warnings,
+        )
+        .map_err(|error| error.placed(&one.place))?;
+        let key = (files, own.directory.clone(), environment);
+        let included = match self.includes.loaded.get(&key) {
+            Some(included) => included.clone(),
+            None => {
+                self.includes.open.push(key.0.clone());
+                let mut included = self.model(&key.0, &own, &key.2)?;
+                self.includes.open.pop();
+                own.complete_builds(&mut included);
+                if let Some(top) = included.as_map_mut() {
+                    top.0.retain(|entry| RESOURCES.contains(&entry.key.as_str()));
+                }
+                self.includes.loaded.insert(key, included.clone());
+                included
+            }
+        };
+        self.copied.charge(included.extent(), &one.place)?;
+        Ok(included)
+    }
+}
+
+/// Merges a document over what it includes, as an override file would be.
+pub(crate) fn over(mut included: Node, document: Node) -> Result<Node> {
+    drop_equal(&mut included, &document);
+    merge::over(included, document, &[])
+}
+
+/// The resources that both define: the section, the entry of `included` and that of `other`.
+fn shared<'a>(included: &'a Node, other: &'a Node) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
+    RESOURCES.into_iter().flat_map(move |section| {
+        let (own, others) = (included.get(section).and_then(Node::as_map), other.get(section).and_then(Node::as_map));
+        let entries = own.into_iter().flat_map(|map| &map.0);
+        entries.filter_map(move |entry| Some((section, entry, others?.entry(&entry.key)?)))
+    })
+}
+
+/// Removes the resources that `other` defines in the same way: merging would repeat the items of their lists.
+fn drop_equal(included: &mut Node, other: &Node) {
+    for section in included.as_map_mut().into_iter().flat_map(|top| &mut top.0) {
+        if let (Some(entries), Some(others)) = (section.value.as_map_mut(), other.get(&section.key)) {
+            entries.0.retain(|entry| others.get(&entry.key) != Some(&entry.value));
+        }
+    }
+}
