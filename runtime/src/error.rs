@@ -90,6 +90,9 @@ pub enum Error {
     /// A task's container that has run is to run again, beside the one that takes its place.
     #[error("container {0} is a task of the swarm, which runs once: `skep service update --force` has it replaced")]
     TaskRunsOnce(String),
+    /// An update gives a restart policy to a container that has `--rm`.
+    #[error("Restart policy cannot be updated because AutoRemove is enabled for the container")]
+    RestartWithAutoRemove,
     /// `start` of a paused container.
     #[error("cannot start a paused container, try unpause instead")]
     StartPaused,
@@ -310,6 +313,7 @@ impl Error {
             | Self::StartPaused
             | Self::FilesMissing(_)
             | Self::TaskRunsOnce(_)
+            | Self::RestartWithAutoRemove
             | Self::Restarting(_) => ErrorKind::Conflict,
             // The archive's fault, or what is there does not fit it.
             Self::Copy { source, .. }

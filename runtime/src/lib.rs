@@ -25,6 +25,7 @@
 
 pub mod cdi;
 mod copy;
+mod docker_paths;
 mod error;
 mod events;
 mod files;

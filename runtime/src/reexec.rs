@@ -6,6 +6,7 @@
 //! | `__exec ROOT RUN_ROOT CGROUP_PARENT ID` | `exec` | [`crate::streams::exec::helper`] |
 //! | `__log ROOT RUN_ROOT CGROUP_PARENT ID first\|again` | a shim whose log may take its time | [`crate::logs::remote`] |
 //! | `__ports ROOT RUN_ROOT CGROUP_PARENT ID` | a shim, for an ordinary user, or for clients over IPv6 | [`crate::shim::ports`] |
+//! | `__socket ROOT RUN_ROOT CGROUP_PARENT ID` | `start`, if the API socket is mounted | [`crate::docker_paths::activator`] |
 //! | `__keeper ROOT RUN_ROOT` | the first command of an ordinary user | [`crate::rootless`] |
 //! | `__compress FILE` | whoever has rotated it | [`crate::logs::file`] |
 //! | `-- PROGRAM ARGUMENT…`, called `/sbin/docker-init` | a container's first process | [`crate::kernel::init`] |
@@ -13,6 +14,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use crate::docker_paths::activator;
 use crate::kernel::{init, sys};
 use crate::logs::{file, remote};
 use crate::records::roots::Roots;
@@ -53,6 +55,7 @@ pub fn dispatch() -> Option<i32> {
             Some((roots, id)) => shim::ports::main(&roots, &id),
             None => 125,
         }),
+        "__socket" => Some(parse(&arguments).map_or(125, |(roots, id)| activator::main(&roots, &id))),
         "__keeper" => Some(match arguments.as_slice() {
             [_, root, run_root] => {
                 rootless::main(&Roots { root: root.into(), run_root: run_root.into(), ..Roots::default() })

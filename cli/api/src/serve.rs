@@ -31,7 +31,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use skep_engine::VERSION;
+use skep_engine::DOCKER_VERSION;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -319,7 +319,7 @@ async fn answer(router: Router, manners: Manners, request: Request<Incoming>) ->
         headers.insert(name, HeaderValue::from_static(value));
     }
     // Clients of old read from the latter on which system the daemon runs.
-    let said = [("api-version", Version::NEWEST.to_string()), ("server", format!("Docker/{VERSION} (linux)"))];
+    let said = [("api-version", Version::NEWEST.to_string()), ("server", format!("Docker/{DOCKER_VERSION} (linux)"))];
     for (name, value) in said {
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.insert(name, value);

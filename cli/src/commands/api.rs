@@ -4,7 +4,7 @@
 //! nobody has been there for a while, and is started again with the next client.
 
 use std::fs;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -39,7 +39,10 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
     if let Some(agent) = args.agent {
         end_with(agent)?;
     }
-    let open = handed_over(context::listening()).context("cannot take over the sockets of $LISTEN_FDS")?;
+    let open = match args.listen_stdin {
+        true => vec![take_stdin().context("cannot take over the socket on the standard input")?],
+        false => handed_over(context::listening()).context("cannot take over the sockets of $LISTEN_FDS")?,
+    };
     let terms = Terms {
         group: group(args.group.as_deref())?,
         mode: args.mode,
@@ -54,7 +57,9 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
     if listening.is_empty() {
         listening.push(Listening::Unix(node.engine().roots().run_root.join("docker.sock")));
     }
-    own_sockets(node, &listening);
+    if !args.listen_stdin {
+        own_sockets(node, &listening);
+    }
     let served = skep_api::Node {
         engine: node.engine().clone(),
         program: swarm::agent_program(node)?,
@@ -68,6 +73,13 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
         Ok(skep_api::serve(served, listening, &terms, stop).await?)
     })?;
     Ok(0)
+}
+
+/// Replaces the standard input by /dev/null, so that no child inherits the socket.
+fn take_stdin() -> std::io::Result<OwnedFd> {
+    let socket = std::io::stdin().as_fd().try_clone_to_owned()?;
+    nix::unistd::dup2_stdin(fs::File::open("/dev/null")?)?;
+    Ok(socket)
 }
 
 /// Whoever has `DOCKER_HOST` name one of them means this node by it, also where he types `skep`.
@@ -164,6 +176,7 @@ mod tests {
             idle: None,
             insecure_tcp,
             listen: Vec::new(),
+            listen_stdin: false,
             mode: 0o660,
             tlscacert: file.map(Into::into),
             tlscert: file.map(Into::into),

@@ -13,14 +13,16 @@ mod unpack;
 
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::fcntl::{FcntlArg, fcntl};
+use nix::sys::stat::{SFlag, fstat};
 
 use crate::error::{Error, Result};
 use crate::kernel::filesystem::set_apart;
 use crate::kernel::user::resolve_below;
-use crate::kernel::walk::Root;
+use crate::kernel::walk::{Links, Missing, Root, kind_of};
 use crate::kernel::{KernelError, Rootfs, User, mount_files, root_without_mounts};
 use crate::records::config::ContainerRecord;
 use crate::records::state::Status;
@@ -108,6 +110,19 @@ impl Runtime {
         let record = self.in_files(name_or_id, path, Part::All, copy)?;
         self.journal().container(&record, "extract-to-dir", &[]);
         Ok(())
+    }
+
+    /// Checks that `user` (`NAME|UID[:GROUP|GID]`) can be resolved in a container's `/etc/passwd` and `/etc/group`.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] for an unknown user or group.
+    pub fn check_user(&self, name_or_id: &str, user: &str) -> Result<()> {
+        let mut unknown = None;
+        self.in_files(name_or_id, "/etc/passwd", Part::All, |root| {
+            unknown = resolve_below(root, &User { spec: user.to_owned(), ..User::default() }).err();
+            Ok(())
+        })?;
+        unknown.map_or(Ok(()), |error| Err(Error::InvalidConfig(error.message)))
     }
 
     /// Writes all files of a container to `archive`, without volumes and what else is mounted into it. It need not run.
@@ -299,7 +314,21 @@ fn absolute(path: &str) -> io::Result<String> {
 
 /// Whether a path says that only what is in the directory is meant.
 fn means_content(path: &str) -> bool {
+    let path = path.trim_end_matches('/');
     path.ends_with("/.") || path == "."
+}
+
+/// Opens `named`, following links. A path that ends in `/` or `/.` must be a directory.
+fn open_resolved(root: &Root, named: &Named) -> io::Result<OwnedFd> {
+    let found = root.walk(&named.path(), Links::Follow, Missing::Fail)?;
+    if named.as_directory && kind_of(&fstat(&found)?) != SFlag::S_IFDIR {
+        return Err(not_a_directory());
+    }
+    Ok(found)
+}
+
+fn not_a_directory() -> io::Error {
+    io::Error::new(io::ErrorKind::NotADirectory, "not a directory")
 }
 
 /// A path from the root on, taken apart.

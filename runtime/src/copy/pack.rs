@@ -37,13 +37,13 @@ pub(super) fn pack(root: &Root, path: &str, follow: bool, archive: &mut dyn Writ
             let own = CString::new(name.as_bytes())?;
             let status = fstatat(&parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
             let stands_for_another = kind_of(&status) == SFlag::S_IFLNK && (follow || named.as_directory);
-            (!stands_for_another).then_some((parent, own, PathBuf::from(name)))
+            (!stands_for_another && !named.as_directory).then_some((parent, own, PathBuf::from(name)))
         }
     };
     match found {
         Some((parent, own, name)) => packer.entry(parent.as_fd(), &own, &name)?,
         None => {
-            let found = root.walk(&named.path(), Links::Follow, Missing::Fail)?;
+            let found = super::open_resolved(root, &named)?;
             packer.opened(&found, Path::new(named.called(path)))?;
         }
     }

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use nix::fcntl::{AtFlags, readlinkat};
 use nix::sys::stat::{SFlag, fstat, fstatat};
 
-use super::Named;
+use super::{Named, open_resolved};
 use crate::kernel::walk::{Links, Missing, Root, kind_of};
 
 /// A file of a container.
@@ -37,7 +37,7 @@ pub(super) fn status(root: &Root, path: &str) -> io::Result<PathStatus> {
             let link = is_link.then(|| readlinkat(&parent, own.as_c_str())).transpose()?;
             (status, link.map(|link| behind(root, &named, &link.to_string_lossy())))
         }
-        _ => (fstat(root.walk(&named.path(), Links::Follow, Missing::Fail)?)?, None),
+        _ => (fstat(open_resolved(root, &named)?)?, None),
     };
     let nanosecond = i32::try_from(status.st_mtime_nsec).unwrap_or_default();
     Ok(PathStatus {

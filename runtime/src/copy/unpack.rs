@@ -118,7 +118,10 @@ fn target(root: &Root, path: &str, of_directory: bool, placement: Placement) -> 
         if is_directory == Some(true) {
             return Ok(Target { directory: named.path(), name: None });
         }
-        if placement != Placement::Onto || (is_directory.is_none() && named.as_directory && !of_directory) {
+        if placement != Placement::Onto {
+            return Err(if status.is_none() { Errno::ENOENT.into() } else { super::not_a_directory() });
+        }
+        if is_directory.is_none() && named.as_directory && !of_directory {
             return Err(io::Error::new(
                 io::ErrorKind::NotADirectory,
                 "the destination has to be a directory that exists",

@@ -23,7 +23,12 @@ impl Runtime {
         self.name_network(&mut endpoint);
         self.change_networks(name_or_id, |record, endpoints| {
             let network = self.network_id(&endpoint);
-            if endpoints.iter().any(|other| self.network_id(other) == network) {
+            if let Some(known) = endpoints.iter_mut().find(|other| self.network_id(other) == network) {
+                // As in Docker, the settings of a container that does not run are replaced.
+                if self.state(&record.id)?.is_some_and(|state| !state.status.is_active()) {
+                    *known = endpoint;
+                    return Ok(());
+                }
                 let network = endpoint.network_name.unwrap_or(endpoint.network);
                 return Err(Error::AlreadyConnected { container: record.name.clone(), network });
             }

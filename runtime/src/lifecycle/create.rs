@@ -12,6 +12,7 @@ use skep_common::mount_point;
 use skep_image::{Image, ImageConfig, Lease};
 
 use crate::cdi::DeviceRequest;
+use crate::docker_paths;
 use crate::error::{Error, Result};
 use crate::files::{self, Durability, FileLock};
 use crate::kernel::quota;
@@ -21,7 +22,7 @@ use crate::logs::settings;
 use crate::records::config::{self, ContainerConfig, ContainerRecord, MountPoint, MountSpec, MountType, NetworkMode};
 use crate::records::made_up_names::made_up_name;
 use crate::records::resolve;
-use crate::records::roots::{ContainerPaths, cgroup_below_root};
+use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
 use crate::records::state::ContainerState;
 use crate::records::volume_options::{Source, check_subpath};
 use crate::runtime::Runtime;
@@ -248,7 +249,7 @@ impl Runtime {
                     let message = format!("invalid mount path: '{}' mount path must be absolute", source.display());
                     return Err(Error::InvalidConfig(message));
                 }
-                provide_source(source, *create_source)?;
+                provide_source(self.roots(), source, point.read_only, *create_source)?;
             }
             MountType::Image { .. } | MountType::Tmpfs { .. } => {}
         }
@@ -291,17 +292,22 @@ fn add_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Result<()> 
 }
 
 /// Sees to it that what containers have of the host's is there, at each start again: what is in memory goes with a reboot.
-pub(crate) fn provide_sources(mounts: &[MountPoint]) -> Result<()> {
+pub(crate) fn provide_sources(roots: &Roots, mounts: &[MountPoint]) -> Result<()> {
     mounts.iter().try_for_each(|point| match &point.kind {
-        MountType::Bind { source, create_source, .. } => provide_source(source, *create_source),
+        MountType::Bind { source, create_source, .. } => provide_source(roots, source, point.read_only, *create_source),
         MountType::Volume { .. } | MountType::Image { .. } | MountType::Tmpfs { .. } => Ok(()),
     })
 }
 
-fn provide_source(source: &Path, create: bool) -> Result<()> {
+fn provide_source(roots: &Roots, source: &Path, read_only: bool, create: bool) -> Result<()> {
+    if roots.bind_source(source, read_only) != docker_paths::Source::Host {
+        return Ok(());
+    }
+    // A directory at a socket's path would keep its server from starting.
+    let is_socket = source.extension().is_some_and(|extension| extension == "sock" || extension == "socket");
     match fs::metadata(source) {
         Ok(_) => Ok(()),
-        Err(_) if create => files::make_directory_for_all(source),
+        Err(_) if create && !is_socket && !source.is_symlink() => files::make_directory_for_all(source),
         Err(_) => Err(Error::BindSourceMissing(source.to_owned())),
     }
 }
@@ -374,8 +380,8 @@ fn validate(config: &ContainerConfig) -> Result<()> {
     if let Some(line) = config.extra_hosts.iter().find(|line| hosts::split_extra(line).is_none()) {
         return invalid(format!("invalid IP address in add-host: {line:?}"));
     }
-    if config.env.iter().any(|variable| variable.starts_with('=') || variable.is_empty() || variable.contains('\0')) {
-        return invalid("invalid environment variable: it has no name".to_owned());
+    if let Some(variable) = config.env.iter().find(|it| it.starts_with('=') || it.is_empty() || it.contains('\0')) {
+        return invalid(format!("invalid environment variable: {}", variable.replace('\0', "\\0")));
     }
     let without_network = !matches!(config.network, NetworkMode::Endpoints);
     if matches!(config.network, NetworkMode::Container(_)) && (!config.ports.is_empty() || config.publish_all) {

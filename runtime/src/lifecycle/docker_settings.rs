@@ -1,23 +1,18 @@
-//! Docker's settings for the whole machine. Two are ours, too (the pools of addresses, and [`super::user_namespace`]); of the
-//! others, whoever comes from docker is told where the same is said here.
-
-use std::fs;
+//! Takes the address pools from Docker's `daemon.json`, and reports the settings there that skep ignores.
+//!
+//! `userns-remap` is read by [`super::user_namespace`], and the registry settings by `skep_image`.
 
 use serde_json::{Map, Value};
-use skep_common::id_map::in_user_namespace;
+use skep_common::daemon_json::{self, PATH as SETTINGS};
 use skep_net::Pool;
 
 use crate::runtime::Runtime;
-
-/// Where they are.
-pub(super) const SETTINGS: &str = "/etc/docker/daemon.json";
 
 /// The setting that says where subnets of networks are taken from.
 const POOLS: &str = "default-address-pools";
 
 /// What containers and images would miss, after where to say it. The rest is about docker's daemon.
-const ELSEWHERE: [(&str, &[&str]); 8] = [
-    ("write them into /etc/containers/registries.conf", &["registry-mirrors", "insecure-registries"]),
+const ELSEWHERE: [(&str, &[&str]); 7] = [
     ("give containers --log-driver and --log-opt", &["log-driver", "log-opts"]),
     (
         "give containers the flags of `run` for it",
@@ -48,18 +43,14 @@ const ELSEWHERE: [(&str, &[&str]); 8] = [
 impl Runtime {
     /// What docker's settings for this machine say to nobody, and where to say it: a sentence for each place.
     pub fn unheeded_settings(&self) -> Vec<String> {
-        unheeded(&text())
+        daemon_json::read().map_or_else(|error| vec![error.to_string()], |settings| unheeded(&settings))
     }
 }
 
 /// Where docker's settings have subnets taken from that nobody names; nowhere, if they do not say.
 pub(crate) fn address_pools() -> Vec<Pool> {
-    pools(&serde_json::from_slice(&text()).unwrap_or_default()).flatten().collect()
-}
-
-fn text() -> Vec<u8> {
-    // An ordinary user's docker has settings of its own.
-    fs::read(SETTINGS).ok().filter(|_| !in_user_namespace()).unwrap_or_default()
+    // Every command calls this. Those that depend on the file report its errors.
+    pools(&daemon_json::read().unwrap_or_default()).flatten().collect()
 }
 
 /// `None` for each that is no range of IPv4 addresses with a size that fits.
@@ -68,15 +59,14 @@ fn pools(settings: &Map<String, Value>) -> impl Iterator<Item = Option<Pool>> {
     listed.map(|pool| Pool::new(pool["base"].as_str()?.parse().ok()?, pool["size"].as_u64()?.try_into().ok()?))
 }
 
-fn unheeded(text: &[u8]) -> Vec<String> {
-    let settings: Map<String, Value> = serde_json::from_slice(text).unwrap_or_default();
+fn unheeded(settings: &Map<String, Value>) -> Vec<String> {
     let is_set = |name: &&&str| settings.get(**name).is_some_and(|value| !is_nothing(value));
     let sentence = |(remedy, names): (&str, &[&str])| {
         let names: Vec<&str> = names.iter().filter(is_set).copied().collect();
-        (!names.is_empty()).then(|| format!("{SETTINGS}: skep does not heed {} ({remedy})", names.join(", ")))
+        (!names.is_empty()).then(|| format!("{SETTINGS}: skep ignores {} ({remedy})", names.join(", ")))
     };
-    let unfit = pools(&settings).zip(1..).filter(|(pool, _)| pool.is_none()).map(|(_, number)| {
-        format!("{SETTINGS}: skep does not heed entry {number} of {POOLS} (it takes an IPv4 base, and a size from its length to 30)")
+    let unfit = pools(settings).zip(1..).filter(|(pool, _)| pool.is_none()).map(|(_, number)| {
+        format!("{SETTINGS}: skep ignores entry {number} of {POOLS} (it takes an IPv4 base, and a size from its length to 30)")
     });
     ELSEWHERE.into_iter().filter_map(sentence).chain(unfit).collect()
 }
@@ -101,13 +91,9 @@ mod tests {
             "userns-remap": "default", "live-restore": true, "insecure-registries": [], "init": false,
             "log-opts": {"max-size": "10m"}, "log-driver": "json-file", "registry-mirrors": ["https://mirror"]
         }"#;
-        let [registries, logs] = [
-            "registry-mirrors (write them into /etc/containers/registries.conf)",
-            "log-driver, log-opts (give containers --log-driver and --log-opt)",
-        ]
-        .map(|words| format!("/etc/docker/daemon.json: skep does not heed {words}"));
-        assert_eq!(unheeded(text), [registries, logs]);
-        assert!(unheeded(b"").is_empty() && unheeded(b"[]").is_empty());
+        let logs =
+            "/etc/docker/daemon.json: skep ignores log-driver, log-opts (give containers --log-driver and --log-opt)";
+        assert_eq!(unheeded(&daemon_json::parse(text).unwrap_or_default()), [logs]);
     }
 
     #[test]
@@ -117,7 +103,7 @@ mod tests {
         ]}"#;
         let taken: Vec<Option<Pool>> = pools(&serde_json::from_slice(text).unwrap_or_default()).collect();
         assert_eq!(taken, ["10.7.0.0/16".parse().ok().and_then(|base| Pool::new(base, 24)), None, None, None]);
-        let said = unheeded(text);
+        let said = unheeded(&daemon_json::parse(text).unwrap_or_default());
         assert!(taken[0].is_some() && said.len() == 3 && said[0].contains("entry 2 of"), "{said:?}");
     }
 }

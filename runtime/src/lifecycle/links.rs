@@ -56,7 +56,11 @@ impl Runtime {
     }
 
     fn has_names(&self, endpoint: &EndpointConfig) -> Result<bool> {
-        Ok(endpoint.overlay || self.net().networks().get(&endpoint.network)?.has_names())
+        match self.net().networks().get(&endpoint.network) {
+            // It may be created before the container starts.
+            Err(skep_net::Error::NetworkNotFound { .. }) => Ok(true),
+            network => Ok(endpoint.overlay || network?.has_names()),
+        }
     }
 
     /// The containers that one is linked to by the default bridge. They have to run.

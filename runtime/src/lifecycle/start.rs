@@ -17,6 +17,7 @@ use skep_image::ImageId;
 use skep_net::{DnsPorts, SandboxId};
 
 use crate::cdi;
+use crate::docker_paths::{Source, activator};
 use crate::error::{DisplayChain, Error, Result};
 use crate::files::{self, Durability, FileLock};
 use crate::kernel::helper::Helper;
@@ -33,6 +34,7 @@ use crate::lifecycle::network::Joined;
 use crate::logs::attributes::Subject;
 use crate::logs::settings::{self, LogSettings};
 use crate::records::allowed::Verb;
+use crate::records::config::MountType;
 use crate::records::config::{self, ContainerRecord, NetworkMode};
 use crate::records::resolve;
 use crate::records::roots::ContainerPaths;
@@ -183,7 +185,8 @@ impl Runtime {
         for directory in [&paths.bundle(), &paths.kernel_state(), &self.roots().filters()] {
             files::make_directory(directory)?;
         }
-        provide_sources(&record.mounts)?;
+        provide_sources(self.roots(), &record.mounts)?;
+        self.provide_api_socket(record)?;
         self.mount_volumes(record)?;
         let linked = self.linked(record)?;
         self.check_shared_ids(record)?;
@@ -412,7 +415,31 @@ impl Runtime {
 
     /// What is mounted into a container, for the kernel.
     pub(crate) fn mounts(&self, record: &ContainerRecord) -> Result<Vec<Mount>> {
-        resolve::mounts(&record.mounts, |name| self.volumes().data(name), |id| self.layers_of(id))
+        let socket = self.paths(&record.id).api_socket();
+        let mut points = record.mounts.clone();
+        points.retain_mut(|point| {
+            let MountType::Bind { source, .. } = &mut point.kind else { return true };
+            match self.roots().bind_source(source, point.read_only) {
+                Source::Host => {}
+                Source::Data(path) => *source = path,
+                // A container that does not run has no socket.
+                Source::ApiSocket if !socket.exists() => return false,
+                Source::ApiSocket => source.clone_from(&socket),
+            }
+            true
+        });
+        resolve::mounts(&points, |name| self.volumes().data(name), |id| self.layers_of(id))
+    }
+
+    fn provide_api_socket(&self, record: &ContainerRecord) -> Result<()> {
+        let mut sources = record.mounts.iter().filter_map(|point| match &point.kind {
+            MountType::Bind { source, .. } => Some((source, point.read_only)),
+            _ => None,
+        });
+        match sources.find(|(source, read_only)| self.roots().bind_source(source, *read_only) == Source::ApiSocket) {
+            Some((source, _)) => activator::start(self.roots(), &record.id, source),
+            None => Ok(()),
+        }
     }
 
     /// The layers of an image by its id.

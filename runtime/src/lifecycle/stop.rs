@@ -319,8 +319,7 @@ impl Runtime {
             resolve::resources(limits, &record.config.device_rules, skep_common::procfs::processor_count())?;
         if let Some(policy) = update.restart {
             if record.config.auto_remove && policy != RestartPolicy::No {
-                let message = "Restart policy cannot be updated because AutoRemove is enabled for the container";
-                return Err(Error::InvalidConfig(message.to_owned()));
+                return Err(Error::RestartWithAutoRemove);
             }
             record.config.restart = policy;
         }

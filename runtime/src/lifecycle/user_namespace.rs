@@ -4,14 +4,13 @@
 //! never share any. Whoever shares another container's namespaces shares its ids, too: the kernel leaves him no choice.
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::os::fd::AsFd;
 
 use serde::Deserialize;
+use skep_common::daemon_json::{self, PATH as SETTINGS};
 use skep_common::id_map::in_user_namespace;
 use skep_net::SandboxId;
 
-use super::docker_settings::SETTINGS;
 use super::need;
 use crate::error::{Error, Result};
 use crate::files::FileLock;
@@ -203,15 +202,8 @@ fn check(config: &ContainerConfig) -> Result<()> {
 
 /// The ids that all containers have for which nobody says anything, if these are not the machine's.
 fn default_ids() -> Result<Option<OwnIds>> {
-    let text = match fs::read(SETTINGS) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(Error::file("read", SETTINGS))?,
-    };
-    if text.trim_ascii().is_empty() {
-        // Docker takes that for no settings.
-        return Ok(None);
-    }
-    let settings: Settings = serde_json::from_slice(&text).map_err(|error| {
+    let settings = daemon_json::read().map_err(|error| Error::InvalidConfig(error.to_string()))?;
+    let settings: Settings = serde_json::from_value(settings.into()).map_err(|error| {
         Error::InvalidConfig(format!("{SETTINGS}, in which `userns-remap` may be set, cannot be read: {error}"))
     })?;
     let remap = settings.userns_remap;

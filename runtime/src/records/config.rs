@@ -147,6 +147,9 @@ pub struct ContainerConfig {
     pub cgroup_parent: Option<String>,
     /// Annotations, for `inspect`.
     pub annotations: BTreeMap<String, String>,
+    /// The Engine API request as the client wrote it, for `inspect`. The runtime does not read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request: Option<serde_json::Value>,
 }
 
 /// A mount as asked for.
@@ -254,6 +257,12 @@ pub struct EndpointConfig {
     pub local_name: Option<String>,
     /// Address; overlays: given by the cluster.
     pub address: Option<Ipv4Addr>,
+    /// Whether the swarm chose `address`, so that it is not part of the configuration.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub address_is_assigned: bool,
+    /// The driver options as they were requested, for `inspect`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub driver_options: BTreeMap<String, String>,
     /// IPv6 address, on local networks that have them.
     pub ipv6_address: Option<Ipv6Addr>,
     /// Link-local addresses besides those.

@@ -45,6 +45,8 @@ pub struct ContainerSummary {
     pub sandbox: Option<Arc<Sandbox>>,
     /// Its mounts.
     pub mounts: Vec<MountPoint>,
+    /// Its annotations.
+    pub annotations: BTreeMap<String, String>,
 }
 
 impl ContainerSummary {
@@ -88,7 +90,7 @@ impl Serialize for Kept {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let it = &self.summary;
         let origin = (&it.id, &it.name, &it.image, &it.image_id, &it.command, it.created);
-        let more = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts);
+        let more = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts, &it.annotations);
         (origin, more, &it.state, self.auto_remove, self.shim.mark()).serialize(serializer)
     }
 }
@@ -97,7 +99,7 @@ impl<'de> Deserialize<'de> for Kept {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (origin, more, state, auto_remove, mark) = Deserialize::deserialize(deserializer)?;
         let (id, name, image, image_id, command, created) = origin;
-        let (exposed, publishes, labels, network, networks, mounts) = more;
+        let (exposed, publishes, labels, network, networks, mounts, annotations) = more;
         let summary = ContainerSummary {
             id,
             name,
@@ -113,6 +115,7 @@ impl<'de> Deserialize<'de> for Kept {
             publishes,
             sandbox: None,
             mounts,
+            annotations,
         };
         Ok(Self { summary, auto_remove, shim: Watched::marked(mark), record: OnceLock::new() })
     }
@@ -173,6 +176,7 @@ pub(crate) fn summary(record: &ContainerRecord, state: ContainerState) -> Contai
         sandbox: None,
         network: record.config.network.clone(),
         mounts: record.mounts.clone(),
+        annotations: record.config.annotations.clone(),
         id: record.id.clone(),
         name: record.name.clone(),
         image: record.config.image.clone(),

@@ -277,6 +277,11 @@ impl ContainerPaths {
         self.run.join("image")
     }
 
+    /// The container's own socket of the Engine API, while it runs and mounts one.
+    pub(crate) fn api_socket(&self) -> PathBuf {
+        self.run.join(API_SOCKET)
+    }
+
     /// Removes the live directory. The mount point is never descended into: whatever might still be
     /// mounted there is the user's.
     pub(crate) fn remove_run_directory(&self) -> Result<()> {
@@ -284,6 +289,7 @@ impl ContainerPaths {
         files::remove_replaced(&self.legacy_launch())?;
         files::remove_replaced(&self.health())?;
         files::remove_file(&self.socket())?;
+        files::remove_file(&self.api_socket())?;
         files::remove_tree(&self.bundle())?;
         files::remove_tree(&self.kernel_state())?;
         unmount(&self.shared_memory())?;
@@ -300,6 +306,9 @@ impl ContainerPaths {
         Ok(())
     }
 }
+
+/// The file name of [`ContainerPaths::api_socket`].
+pub(crate) const API_SOCKET: &str = "api.sock";
 
 /// Where a cgroup is: below the root, also where it does not begin there. So docker's driver `cgroupfs` has it.
 ///

@@ -120,7 +120,7 @@ impl Shim {
                 return Err(Error::file("join the network at", path)(error));
             }
             kernel::delete(&launch.container)?;
-            record.iter().try_for_each(|record| provide_sources(&record.mounts))?;
+            record.iter().try_for_each(|record| provide_sources(&self.place.roots, &record.mounts))?;
             self.state.restart_count += 1;
             self.begin(launch).map(drop)
         });

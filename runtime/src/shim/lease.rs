@@ -12,7 +12,7 @@ use super::Shim;
 use crate::error::{Error, Result};
 
 /// Why a container was stopped, for whoever looks at it later.
-const OVER: &str = "stopped: nobody has said in time that it may go on";
+const OVER: &str = skep_common::error::LEASE_EXPIRED;
 
 /// The time that is left.
 pub(super) struct Lease(TimerFd);

@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, pipe2};
+use skep_common::duration;
 
 use crate::kernel::exec::{self, ExecConfig, Underway};
 use crate::kernel::{KernelConfig, Process, Stdio};
@@ -156,8 +157,10 @@ impl Prober {
         self.read();
         let running = self.running.take()?;
         let (exit_code, output) = if running.timed_out {
-            let seconds = health::timeout(&self.check).as_secs_f64();
-            (-1, format!("Health check exceeded timeout ({seconds}s)"))
+            let timeout = duration::display(duration::nanoseconds(health::timeout(&self.check)));
+            let separator = if running.text.is_empty() { "" } else { ": " };
+            let output = String::from_utf8_lossy(&running.text);
+            (-1, format!("Health check exceeded timeout ({timeout}){separator}{output}"))
         } else if let Some(failure) = running.process.failure() {
             (-1, failure.to_string())
         } else {

@@ -248,7 +248,7 @@ fn a_running_container_joins_and_leaves_networks() {
     one.skep(&["network", "disconnect", "app", "web"]).ok();
     assert_eq!(sh("web", "ls /sys/class/net").ok(), "lo");
     one.skep(&["network", "disconnect", "app", "web"]).fails_saying(1, &["is not connected to network app"]);
-    one.skep(&["network", "disconnect", "--force", "app", "web"]).ok();
+    one.skep(&["network", "disconnect", "--force", "app", "web"]).fails_saying(1, &["is not connected to network app"]);
 
     // What is changed while it does not run counts from its next start.
     one.skep(&["stop", "-t", "0", "web"]).ok();

@@ -80,6 +80,33 @@ mod extended {
     use super::*;
 
     #[test]
+    fn traefik_works_as_a_service_with_the_plain_socket_mount() {
+        let lab = Lab::new(1).unwrap();
+        let (node, file) = (lab.node(1), lab.directory().join("traefik.yaml"));
+        swarm::init(node);
+        let text = format!(
+            "services:
+  proxy:
+    image: nginx
+    command: /traefik --entrypoints.web.address=:80 --global.checknewversion=false --providers.swarm.refreshseconds=1
+    ports: ['8080:80']
+    volumes: ['{}:/traefik:ro', '/var/run/docker.sock:/var/run/docker.sock:ro']
+  shop:
+    image: nginx:alpine
+    deploy:
+      labels: ['traefik.http.routers.shop.rule=PathPrefix(`/`)', traefik.http.services.shop.loadbalancer.server.port=80]",
+            newest("traefik").display()
+        );
+        std::fs::write(&file, text).unwrap();
+        node.skep(&["stack", "deploy", "-c", &file.display().to_string(), "site"]).ok();
+        swarm::wait_mesh(&lab, 8080, "nginx:alpine");
+        node.kill_agent();
+        node.start_agent().unwrap();
+        node.skep(&["service", "update", "-d", "--image", "nginx:latest", "site_shop"]).ok();
+        swarm::wait_mesh(&lab, 8080, "nginx:latest");
+    }
+
+    #[test]
     fn traefik_finds_containers_and_services_by_their_labels() {
         let program = newest("traefik");
         let (lab, api) = serve("traefik");

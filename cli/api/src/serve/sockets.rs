@@ -212,6 +212,8 @@ async fn make_room(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Ok(found) if found.file_type().is_socket() => {}
+        // Docker, and skep 0.1.0, create a directory for a bind mount of a missing socket.
+        Ok(found) if found.is_dir() && fs::remove_dir(path).is_ok() => return Ok(()),
         Ok(_) => return refused(io::ErrorKind::AlreadyExists, "a file that is no socket is there: remove it first"),
         Err(error) => return Err(error),
     }

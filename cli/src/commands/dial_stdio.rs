@@ -1,0 +1,77 @@
+//! `system dial-stdio`: relays the standard streams to the Engine API. `docker -H ssh://HOST` runs it on HOST.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+
+use crate::context::{self, Node};
+
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) fn run(node: &Node) -> Result<i32> {
+    let socket = connect(node)?;
+    let (input, sender) = (File::from(io::stdin().as_fd().try_clone_to_owned()?), socket.try_clone()?);
+    let send = move || {
+        // The response shows why the API has stopped reading.
+        relay(&input, &sender).ok();
+        sender.shutdown(Shutdown::Write).ok();
+    };
+    thread::Builder::new().spawn(send)?;
+    match relay(&socket, &File::from(io::stdout().as_fd().try_clone_to_owned()?)) {
+        Err(error) if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {
+            Err(error.into())
+        }
+        _ => Ok(0),
+    }
+}
+
+/// Not `io::copy`: its splice(2) holds the pipe's lock while it waits for the socket.
+fn relay(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        match from.read(&mut buffer)? {
+            0 => return Ok(()),
+            length => to.write_all(&buffer[..length])?,
+        }
+    }
+}
+
+/// Connects to the host's API. If none runs, starts one that only root can use and that exits when it is idle. All connections of a
+/// client have to reach the same process, which keeps its exec sessions.
+fn connect(node: &Node) -> Result<UnixStream> {
+    let run_root = &node.engine().roots().run_root;
+    let (public, private) = (run_root.join("docker.sock"), run_root.join("dial-stdio.sock"));
+    match UnixStream::connect(&public) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            bail!("permission denied for {}: log in as root, or as a member of the group docker", public.display())
+        }
+        Err(_) => {}
+        Ok(socket) => return Ok(socket),
+    }
+    if let Ok(socket) = UnixStream::connect(&private) {
+        return Ok(socket);
+    }
+    node.engine().require_root()?;
+    let mut api = Command::new(context::own_program()?);
+    api.args(node.flags())
+        .args(["api", "--idle=1m", "--mode=0600"])
+        .arg(format!("--listen=unix://{}", private.display()));
+    api.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).current_dir("/").process_group(0);
+    // If two commands start one each, the second exits.
+    drop(api.spawn().context("cannot start `skep api`")?);
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        match UnixStream::connect(&private) {
+            Err(_) if Instant::now() < deadline => thread::sleep(Duration::from_millis(10)),
+            result => return result.context("the Engine API did not start: run `skep api` to see why"),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Socket activation of the Engine API for one container.
+//!
+//! A bind mount pins a socket's inode, so a container loses the socket when its server binds a new one. Each container that mounts
+//! the API socket therefore gets a socket of its own. A small process holds it for as long as the container runs, and starts
+//! `skep api` from the installed binary when a client connects. Clients wait in the backlog while that process is replaced.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use nix::poll::{PollFd, PollFlags, poll};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::error::{Error, Result};
+use crate::kernel::helper::Helper;
+use crate::kernel::{self, cgroup, inherited};
+use crate::records::roots::{API_SOCKET, Roots};
+use crate::{files, said};
+
+/// How often the activator checks whether its container or its API process has ended, in milliseconds.
+const CHECK_INTERVAL_MS: u16 = 250;
+/// The shortest time between two starts of the API.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// Creates the container's socket and starts its activator. The socket has the group and mode of the host's, `source`, if that exists.
+pub(crate) fn start(roots: &Roots, id: &str, source: &Path) -> Result<()> {
+    let paths = roots.container(id);
+    let path = paths.api_socket();
+    let like = fs::metadata(source).ok().filter(|found| !found.is_dir());
+    let (group, mode) = like.map_or_else(|| (docker_group(), 0o660), |found| (Some(found.gid()), found.mode() & 0o777));
+    files::remove_file(&path)?;
+    let listen = || {
+        let listener = files::open_socket(&paths.run, API_SOCKET, UnixListener::bind)?;
+        chown(&path, None, group)?;
+        fs::set_permissions(&path, Permissions::from_mode(mode))?;
+        Helper::new("skep-socket").args(["__socket"]).args(roots.arguments(id)).start(Some(listener.as_fd()), None)
+    };
+    listen().map_err(Error::file("serve the Engine API at", &path))
+}
+
+fn docker_group() -> Option<u32> {
+    let groups = fs::read_to_string("/etc/group").ok()?;
+    groups.lines().find_map(|line| line.strip_prefix("docker:")?.split(':').nth(1)?.parse().ok())
+}
+
+/// The activator's process, whose standard input is the listening socket. Returns its exit code.
+pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
+    match run(roots, id) {
+        Ok(()) => 0,
+        Err(error) => {
+            tracing::error!(container.id = %id, %error, "the container's API socket is not served; restart the container");
+            1
+        }
+    }
+}
+
+fn run(roots: &Roots, id: &str) -> io::Result<()> {
+    let listener = io::stdin().as_fd().try_clone_to_owned()?;
+    inherited::leave_caller(c"skep-socket", listener.as_fd()).map_err(io::Error::other)?;
+    said::keep(&roots.root);
+    cgroup::leave_callers(&roots.cgroup_parent, &[]);
+    // After an upgrade, the kernel appends this to the path of the old binary.
+    let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
+    let path = roots.container(id).api_socket();
+    let inode = || fs::metadata(&path).map(|found| found.ino()).ok();
+    let own = inode();
+    let (mut api, mut next_start) = (None::<Child>, Instant::now());
+    kernel::trim_memory();
+    // The container's teardown removes the socket.
+    while own.is_some() && inode() == own {
+        api.take_if(|child| !matches!(child.try_wait(), Ok(None)));
+        let may_start = api.is_none() && Instant::now() >= next_start;
+        let mut watched: Vec<_> =
+            may_start.then(|| PollFd::new(listener.as_fd(), PollFlags::POLLIN)).into_iter().collect();
+        if poll(&mut watched, CHECK_INTERVAL_MS).is_ok_and(|ready| ready > 0) {
+            next_start = Instant::now() + RESTART_DELAY;
+            let started = start_api(&program, roots, &listener);
+            api = started
+                .inspect_err(|error| tracing::warn!(container.id = %id, %error, program, "cannot start the API"))
+                .ok();
+        }
+    }
+    if let Some(api) = api {
+        kill(Pid::from_raw(api.id().cast_signed()), Signal::SIGTERM)?;
+    }
+    Ok(())
+}
+
+fn start_api(program: &str, roots: &Roots, listener: &OwnedFd) -> io::Result<Child> {
+    let mut command = Command::new(program);
+    command.arg("--root").arg(&roots.root).arg("--run-root").arg(&roots.run_root);
+    command.args(["--cgroup-parent", &roots.cgroup_parent, "--log-level", "warn", "api", "--listen-stdin"]);
+    command.stderr(fs::File::options().create(true).append(true).open(roots.root.join("shims.log"))?);
+    command.stdin(listener.try_clone()?).spawn()
+}

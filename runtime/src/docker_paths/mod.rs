@@ -1,0 +1,105 @@
+//! Bind mounts of Docker's well-known host paths: its API socket, and its directories of volumes and container logs.
+//!
+//! Unless Docker itself uses such a path, a container gets skep's equivalent. Records keep the path that was requested.
+
+pub(crate) mod activator;
+
+use std::fs;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use skep_common::id_map::in_user_namespace;
+
+use crate::records::roots::Roots;
+
+const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+const DOCKER_ROOT: &str = "/var/lib/docker";
+
+/// What is mounted for the source of a bind mount.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// The container's own API socket.
+    ApiSocket,
+    /// A path below skep's root.
+    Data(PathBuf),
+    /// The path as it is.
+    Host,
+}
+
+impl Roots {
+    pub(crate) fn bind_source(&self, source: &Path, read_only: bool) -> Source {
+        if self.is_api_socket(source) {
+            return Source::ApiSocket;
+        }
+        let is_unused = || !source.exists() || fs::read_dir(source).is_ok_and(|mut entries| entries.next().is_none());
+        match self.data_path(source, read_only) {
+            Some(path) if is_unused() && path.exists() => Source::Data(path),
+            _ => Source::Host,
+        }
+    }
+
+    /// A warning if `source` is one of Docker's paths and Docker still uses it, so that a container would not see skep there.
+    #[must_use]
+    pub fn docker_path_warning(&self, source: &Path, read_only: bool) -> Option<String> {
+        if self.bind_source(source, read_only) != Source::Host || in_user_namespace() {
+            return None;
+        }
+        let (problem, own) = match self.data_path(source, read_only) {
+            Some(own) if own.exists() && own != source => ("holds Docker's data, not skep's", own),
+            None if is_docker_socket(source) => ("belongs to another daemon on this host", self.api_socket()),
+            _ => return None,
+        };
+        Some(format!(
+            "{} {problem}, and is mounted as it is. To use skep, mount {} instead.",
+            source.display(),
+            own.display()
+        ))
+    }
+
+    fn api_socket(&self) -> PathBuf {
+        self.run_root.join("docker.sock")
+    }
+
+    fn is_api_socket(&self, source: &Path) -> bool {
+        // Rootless mode has no API.
+        if source.extension().is_none_or(|extension| extension != "sock") || in_user_namespace() {
+            return false;
+        }
+        // `skep api` lists the sockets of its --listen flags there.
+        let others = fs::read_to_string(self.run_root.join("docker-sockets")).unwrap_or_default();
+        let own: Vec<PathBuf> = others.lines().map(PathBuf::from).chain([self.api_socket()]).collect();
+        let spellings = [Some(source.to_owned()), fs::read_link(source).ok(), fs::canonicalize(source).ok()];
+        let is_own = spellings.into_iter().flatten().any(|path| own.contains(&path));
+        is_own || (is_docker_socket(source) && UnixStream::connect(source).is_err())
+    }
+
+    /// The equivalent of a path in Docker's data directory. The whole directory has one only if it is mounted read-only: a nested
+    /// dockerd must not take over skep's.
+    fn data_path(&self, source: &Path, read_only: bool) -> Option<PathBuf> {
+        let rest = source.strip_prefix(DOCKER_ROOT).ok().filter(|rest| rest.iter().all(|part| part != ".."))?;
+        let has_same_layout = rest.starts_with("volumes") || rest.starts_with("containers");
+        (has_same_layout || (read_only && rest == Path::new(""))).then(|| self.root.join(rest))
+    }
+}
+
+fn is_docker_socket(source: &Path) -> bool {
+    DOCKER_SOCKETS.iter().any(|socket| source == Path::new(socket))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_paths_with_the_same_layout_are_translated() {
+        let roots = Roots { root: "/skep".into(), ..Roots::default() };
+        let translated = |source: &str, read_only| roots.data_path(Path::new(source), read_only);
+        assert_eq!(translated("/var/lib/docker/volumes/a/_data", false), Some("/skep/volumes/a/_data".into()));
+        assert_eq!(translated("/var/lib/docker/containers/", false), Some("/skep/containers".into()));
+        assert_eq!(translated("/var/lib/docker", true), Some("/skep".into()));
+        for other in ["/var/lib/docker", "/var/lib/docker/overlay2", "/var/lib/docker/volumes/../x", "/var/lib/dockerx"]
+        {
+            assert_eq!(translated(other, false), None, "{other}");
+        }
+    }
+}
