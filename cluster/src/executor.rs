@@ -85,6 +85,10 @@ pub struct Observed {
     pub ports: Vec<PortConfig>,
     /// What ended it, where more than the exit code is known ("out of memory").
     pub error: Option<String>,
+    /// Its processes are frozen.
+    pub paused: bool,
+    /// What its last health check printed, as one short line.
+    pub health_output: String,
     /// What is to run in it once it has started has not yet, or has failed.
     pub hooks_left: bool,
 }

@@ -29,10 +29,13 @@ pub(crate) enum Action {
     Done,
 }
 
+/// The status message of a running task whose container is paused.
+const PAUSED: &str = "paused";
+
 /// Decides the next step of `task` (its status: what this node reached).
 pub(crate) fn step(task: &Task, observed: &Observed, network_ready: bool, now_ns: i64) -> Action {
     let state = task.state();
-    let desired = task.desired_state;
+    let (desired, is_paused) = (task.desired_state, task.status.message == PAUSED);
     let to = |state, message: &str, err: String| {
         advance(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
     };
@@ -55,7 +58,14 @@ pub(crate) fn step(task: &Task, observed: &Observed, network_ready: bool, now_ns
             to(TaskState::Failed, "failed", "task: its container no longer exists".into())
         }
         // Others were told that it stops: it no longer matters if it recovers.
-        TaskState::Running if observed.healthy == Some(false) || task.status.draining => Action::StopUnhealthy,
+        TaskState::Running if observed.healthy == Some(false) || task.status.draining && !is_paused => {
+            Action::StopUnhealthy
+        }
+        // A paused task gets no new connections.
+        TaskState::Running if observed.paused != is_paused => {
+            let message = if observed.paused { PAUSED } else { "started" }.to_owned();
+            Action::Advance(TaskStatus { message, draining: observed.paused, ..task.status.clone() })
+        }
         TaskState::Running => Action::Wait,
         TaskState::Starting if !observed.running => {
             if network_ready {
@@ -143,6 +153,19 @@ mod tests {
     }
 
     const RUNNING: TaskState = TaskState::Running;
+
+    #[test]
+    fn a_paused_task_drains_until_it_is_unpaused() {
+        let mut task = Task { desired_state: TaskState::Running, ..Task::default() };
+        task.status.state = TaskState::Running;
+        for paused in [true, false] {
+            let observed = Observed { exists: true, running: true, started: true, paused, ..Observed::default() };
+            let Action::Advance(status) = step(&task, &observed, true, 0) else { panic!("nothing is reported") };
+            assert_eq!((status.state, status.draining), (TaskState::Running, paused));
+            task.status = status;
+            assert!(matches!(step(&task, &observed, true, 0), Action::Wait));
+        }
+    }
 
     #[test]
     fn a_task_goes_its_way() {

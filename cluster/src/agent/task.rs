@@ -507,7 +507,13 @@ impl TaskManager {
         if self.state() == TaskState::Running && self.on_overlay() {
             self.drain_first().await;
         }
-        self.stop_failed(observed, "unhealthy", "task: unhealthy container".to_owned()).await
+        let separator = if observed.health_output.is_empty() { "" } else { ": " };
+        self.stop_failed(
+            observed,
+            "unhealthy",
+            format!("task: unhealthy container{separator}{}", observed.health_output),
+        )
+        .await
     }
 
     /// Nobody starts another task in its place before this one's container has ended.

@@ -443,7 +443,9 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let now_ns = self.shared.surroundings.clock.now_ns();
         let addr = caller.addr;
         self.shared.sessions.came_from(&caller.node_id, addr.map(|addr| addr.ip().to_canonical()));
+        let view = store.view();
         let registered = self.shared.nodes.make(vec![caller.node_id.clone()], move |node| {
+            let is_first = node.description.is_none();
             set_state(node, NodeState::Ready, &Node::message_of(&request.disk_trouble), now_ns);
             if let Some(addr) = addr {
                 node.status.addr = node.shown_address(addr.ip().to_canonical()).to_string();
@@ -456,6 +458,15 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             }
             if !request.data_path_addr.is_empty() {
                 node.data_path_addr.clone_from(&request.data_path_addr);
+            }
+            // A machine that joins again keeps its labels.
+            let former = is_first
+                .then(|| view.former_entries(&node.id, node.hostname(), &node.status.addr))
+                .into_iter()
+                .flatten();
+            let labels = former.max_by_key(|it| it.meta.created_at_ns).map(|it| it.spec.annotations.labels.clone());
+            for (name, value) in labels.unwrap_or_default() {
+                node.spec.annotations.labels.entry(name).or_insert(value);
             }
         });
         registered.await.map_err(|error| Status::unavailable(error.to_string()))?;

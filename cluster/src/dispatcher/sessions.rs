@@ -358,8 +358,10 @@ impl Sessions {
             let silent = count(&|entry| entry.is_silent(now, quiet));
             let vanished = count(&|entry| entry.is_silent(now, quiet) && !entry.line.has_hung_up());
             let are_gone = Silence { known, silent, vanished, managers_answer }.is_theirs();
+            // A few are waited for as long as Docker does: moving their tasks costs less than the requests that they lose.
+            let are_few = silent <= TOGETHER;
             let mut left = match count(&|entry| entry.given_up.is_some()) {
-                _ if are_gone => usize::MAX,
+                _ if are_gone || are_few => usize::MAX,
                 0 => (nodes.len() / STEPS).max(1),
                 _ => 0,
             };
@@ -371,7 +373,9 @@ impl Sessions {
             let mut expired = Expired::default();
             for (id, entry) in nodes.iter_mut() {
                 let Some(at) = entry.due() else { continue };
-                let is_long_silent = entry.sign.is_none_or(|sign| sign.expires_among_many() <= now);
+                let deadline = entry.sign.map(|sign| if are_few { sign.expires() } else { sign.expires_among_many() });
+                let is_long_silent = deadline.is_none_or(|deadline| deadline <= now);
+                expired.next = [expired.next, deadline.filter(|at| are_few && *at > now)].into_iter().flatten().min();
                 if at > now {
                     expired.next = [expired.next, Some(at)].into_iter().flatten().min();
                 } else if are_gone && entry.doubted.is_some_and(|since| returned > Some(since)) {

@@ -1,6 +1,8 @@
 //! Whether a task is as its service wants it, and what it can take over from its service while it runs. The orchestrator
 //! replaces one that is not, and who shows how an update goes on counts those that are.
 
+use std::collections::BTreeMap;
+
 use super::constraints::Constraint;
 use super::{
     BlobReference, Endpoint, EndpointSpec, Node, PortConfig, Service, ServiceSpec, Task, TaskSpec, TaskState,
@@ -15,6 +17,32 @@ pub const NOT_ADJUSTED: &str = "not changed yet: ";
 pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     task.spec_version != service.spec_version
         && !(endpoint_fits(&service.spec.endpoint, task) && spec_fits(&service.spec.task, task, node))
+}
+
+/// The tasks that differ from the service only by a limit of replicas per node which their node keeps, with that limit. They need
+/// not be replaced. `tasks` are the service's tasks that are meant to run.
+pub fn within_new_limit<'a>(
+    service: &Service,
+    tasks: &[&Task],
+    node_of: impl Fn(&Task) -> Option<&'a Node>,
+) -> Vec<Task> {
+    let limit = service.spec.task.placement.max_replicas_per_node;
+    let (kept, mut others): (Vec<&Task>, Vec<&Task>) =
+        tasks.iter().partition(|task| task.spec.placement.max_replicas_per_node == limit);
+    others.sort_by_key(|task| (!task.is_up(), task.slot));
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    kept.iter().for_each(|task| *counts.entry(task.node_id.as_str()).or_default() += 1);
+    let mut adopted = Vec::new();
+    for task in others.into_iter().filter(|task| !task.node_id.is_empty()) {
+        let count = counts.entry(task.node_id.as_str()).or_default();
+        let mut limited = task.clone();
+        limited.spec.placement.max_replicas_per_node = limit;
+        if (limit == 0 || *count < limit) && !is_dirty(service, &limited, node_of(task)) {
+            *count += 1;
+            adopted.push(limited);
+        }
+    }
+    adopted
 }
 
 /// Whether tasks that run as `before` says may have to be replaced for `wanted`, wherever they are.

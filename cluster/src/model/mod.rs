@@ -49,7 +49,7 @@ pub use blob::{BlobReferenceError, blob_references, check_blob_references};
 pub(crate) use cluster::{
     Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, NODE_PORT, check_heartbeat,
 };
-pub use freshness::{NOT_ADJUSTED, is_dirty};
+pub use freshness::{NOT_ADJUSTED, is_dirty, within_new_limit};
 pub(crate) use freshness::{ports_fit, renewed, replaces};
 pub(crate) use ids::{AttachmentId, BlobId, ClusterId, ServiceId};
 pub use ids::{NetworkId, NodeId, TaskId};

@@ -1,5 +1,6 @@
 //! What is told of a task: its states, its place, and how its status goes on.
 
+use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::duration::SECOND_NS;
@@ -296,6 +297,7 @@ impl Task {
     pub(crate) fn failures_so_far(&self) -> u32 {
         match self.state() {
             TaskState::Complete => 0,
+            _ if self.was_ended_by_platform() => self.failures,
             TaskState::Failed | TaskState::Rejected => {
                 let ran_ns = self.applied_at_ns().saturating_sub(self.status.running_at_ns);
                 let was_healthy = self.status.running_at_ns != 0 && ran_ns >= HEALTHY_AFTER_NS;
@@ -362,6 +364,12 @@ impl Task {
         let ran =
             |state| matches!(state, TaskState::Starting | TaskState::Running | TaskState::Complete | TaskState::Failed);
         self.status.running_at_ns != 0 || ran(self.state())
+    }
+
+    /// Whether skep or the machine ended it, so that its end says nothing about its program.
+    pub(crate) fn was_ended_by_platform(&self) -> bool {
+        matches!(self.state(), TaskState::Shutdown | TaskState::Orphaned)
+            || [MACHINE_WENT_DOWN, LEASE_EXPIRED].iter().any(|reason| self.status.err.ends_with(reason))
     }
 
     /// Whether the room that it has had on its node is for the next task in its place.

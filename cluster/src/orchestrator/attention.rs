@@ -67,7 +67,8 @@ pub(super) fn touched_by_nodes(view: &View, altered: &BTreeSet<NodeId>) -> BTree
     let drained = view.nodes().values().filter(|node| is_drained(node.spec.availability)).map(|node| &node.id);
     let mut services = with_tasks_on(view, altered.iter().chain(drained));
     let is_everywhere = |service: &Service| matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
-    let has_volumes = |service: &Service| service.volume_nodes.values().any(|node| altered.contains(node.as_str()));
+    let is_altered = |node: &String| altered.contains(node.as_str()) || view.rejoined_as(node).is_some();
+    let has_volumes = |service: &Service| service.volume_nodes.values().any(is_altered);
     let others = view.services().values().filter(|service| is_everywhere(service) || has_volumes(service));
     services.extend(others.map(|service| service.id.clone()));
     services

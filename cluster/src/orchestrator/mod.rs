@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 
 use crate::api::StoreAction;
 use crate::brain::{Brain, Decision, IdSource};
-use crate::model::{Mode, Place, Service, Task, TaskState, renewed};
+use crate::model::{Mode, Place, Service, Task, TaskState, renewed, within_new_limit};
 use crate::store::{Reader, View, update as store_update};
 use crate::timing::Timing;
 use attention::Attention;
@@ -131,6 +131,12 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
     }
     if let Some(changed) = volumes::settled(context, service, &slots) {
         decision.change(store_update(changed));
+        return;
+    }
+    let active: Vec<&Task> = slots.iter().flat_map(slots::Slot::active).collect();
+    let limited = within_new_limit(service, &active, |task| context.view.node_of(task));
+    if !limited.is_empty() && !service.spec.mode.is_job() {
+        limited.into_iter().for_each(|task| decision.change(store_update(task)));
         return;
     }
     let stopping = slots::stopping(context.view, service);

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use super::slots::{Slot, may_still_run};
 use super::{Context, restart};
 use crate::model::{
-    Dependency, DependencyCondition, Mode, Node, Place, RestartCondition, Service, Task, TaskState, UpdateStatus,
-    constraints,
+    Dependency, DependencyCondition, Mode, Node, Phase, Place, RestartCondition, Service, Task, TaskState, UpdateState,
+    UpdateStatus, constraints,
 };
 
 /// How every reason begins.
@@ -34,7 +34,9 @@ impl<'a> Order<'a> {
     /// Which service has to come first, in words; `None`: none.
     pub(super) fn reason(&self) -> Option<&str> {
         let after = &self.service.spec.after;
-        self.reason.get_or_init(|| after.iter().find_map(|before| missing(self.context, before))).as_deref()
+        self.reason
+            .get_or_init(|| after.iter().find_map(|before| missing(self.context, self.service, before)))
+            .as_deref()
     }
 
     /// A new task, which waits if its service does.
@@ -71,7 +73,7 @@ impl<'a> Order<'a> {
 }
 
 /// What is missing of a service that comes before another, in words.
-fn missing(context: &Context<'_>, before: &Dependency) -> Option<String> {
+fn missing(context: &Context<'_>, dependent: &Service, before: &Dependency) -> Option<String> {
     let name = &before.service;
     let Some(service) = context.service_named(name) else {
         return Some(format!("{WAITS} {name}, which does not exist"));
@@ -81,11 +83,23 @@ fn missing(context: &Context<'_>, before: &Dependency) -> Option<String> {
         DependencyCondition::Healthy => "be healthy",
         DependencyCondition::Completed => "complete",
     };
-    (!is_there(context, service, before.condition())).then(|| format!("{WAITS} {name} to {what}"))
+    let is_met = is_there(context, service, before.condition(), is_updated_with(service, dependent));
+    (!is_met).then(|| format!("{WAITS} {name} to {what}"))
+}
+
+/// Whether the update of `dependent` follows one of `service` that was not through when it began, as in one deploy. Then the old tasks
+/// of `service` do not meet the condition.
+fn is_updated_with(service: &Service, dependent: &Service) -> bool {
+    let is_unfinished = match service.phase() {
+        Phase::Idle => service.update_status.is_none(),
+        Phase::Active { .. } => true,
+        Phase::Paused => service.meta.version > dependent.spec_version,
+    };
+    is_unfinished && dependent.update_state() == UpdateState::Updating && service.spec_version < dependent.spec_version
 }
 
 /// Whether each place that the service wants now has a task that is as it has to be.
-fn is_there(context: &Context<'_>, service: &Service, condition: DependencyCondition) -> bool {
+fn is_there(context: &Context<'_>, service: &Service, condition: DependencyCondition, only_new: bool) -> bool {
     let iteration = service.job_iteration();
     if service.spec.mode.is_job() && iteration.is_none() {
         return false;
@@ -95,8 +109,13 @@ fn is_there(context: &Context<'_>, service: &Service, condition: DependencyCondi
     let followed: BTreeSet<Place> = live.map(|task| task.place()).collect();
     let has_one_try = service.spec.task.restart.is_some_and(|policy| policy.condition == RestartCondition::None);
     let has_run = |task: &Task| task.state() == TaskState::Complete || has_one_try && task.state() == TaskState::Failed;
+    let awaits_update = |task: &Task| {
+        let is_passed_over = context.view.node_of(task).is_some_and(|node| service.passes_over(&task.place(), node));
+        task.is_wanted() && context.view.is_dirty(service, task) && !is_passed_over
+    };
     let counts = |task: &Task| match condition {
         _ if task.has_completed() => true,
+        _ if only_new && awaits_update(task) => false,
         // What runs once would never be seen starting again.
         DependencyCondition::Started if has_run(task) => !followed.contains(&task.place()),
         DependencyCondition::Started => task.is_up() || task.is_wanted() && task.is_starting_up(),

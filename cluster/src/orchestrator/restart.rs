@@ -6,8 +6,6 @@
 
 use std::sync::Arc;
 
-use skep_common::error::MACHINE_WENT_DOWN;
-
 use super::drain::{self, Budget};
 use super::order::Order;
 use super::single::Occupant;
@@ -40,10 +38,9 @@ fn counted_restarts(task: &Task) -> Vec<i64> {
     counted
 }
 
-/// Whether replacing it counts against the policy's limit. Losing its node does not, be that back before anybody has missed it.
+/// Whether replacing it counts against the policy's limit. Losing its node or its managers does not.
 fn takes_an_attempt(task: &Task) -> bool {
-    let ended = task.state() > TaskState::Running && task.state() != TaskState::Orphaned;
-    ended && !task.status.err.ends_with(MACHINE_WENT_DOWN)
+    task.state() > TaskState::Running && !task.was_ended_by_platform()
 }
 
 /// Whether the policy lets a task that ended (or lost its node) be replaced. The answer does not change with time.

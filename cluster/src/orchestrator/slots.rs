@@ -42,10 +42,11 @@ impl<'a> Slot<'a> {
         iterations.into_values().map(|tasks| Self { place: self.place.clone(), tasks }).collect()
     }
 
-    /// Whether no node takes its task, and none is known to have run before that.
-    pub(crate) fn never_had_room(&self) -> bool {
+    /// Whether no node takes its task, and it has no room to return to: it never ran, or ran on a node that takes no tasks now.
+    pub(crate) fn has_no_room(&self, view: &View) -> bool {
         let is_refused = |task: &Task| task.state() == TaskState::Pending && !task.status.err.is_empty();
-        self.head().is_some_and(is_refused) && !self.tasks.iter().any(|t| t.has_started())
+        let last_node = self.tasks.iter().rfind(|task| task.has_started()).and_then(|task| view.node_of(task));
+        self.head().is_some_and(is_refused) && last_node.is_none_or(|node| !node.may_take_tasks())
     }
 
     /// Whether some task of it runs and is meant to.

@@ -12,9 +12,12 @@ use super::slots::Slot;
 use crate::brain::Decision;
 use crate::model::{
     MONITOR_DEFAULT_NS, NetworkId, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
-    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, replaces,
+    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, renewed, replaces,
 };
 use crate::store::View;
+
+/// How the status message of an automatic rollback begins. Its cause follows.
+const ROLLED_BACK: &str = "update rolled back ";
 
 /// The slots to replace now, or else the service with its update in another phase.
 pub(crate) fn plan(
@@ -45,7 +48,7 @@ pub(crate) fn plan(
             };
             (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
         }
-        Phase::Idle => (BTreeSet::new(), None),
+        Phase::Idle => (BTreeSet::new(), completed_in_place(context, service)),
         Phase::Active { config, rollback } => {
             let progress: Vec<Progress<'_>> =
                 slots().map(|slot| Progress::of(context, service, slot, &config, dirty(slot))).collect();
@@ -55,6 +58,25 @@ pub(crate) fn plan(
             advance(context, service, &progress, &config, rollback, decision)
         }
     }
+}
+
+/// Reports an update that replaces no task as completed: clients poll for that.
+fn completed_in_place(context: &Context<'_>, service: &Service) -> Option<Service> {
+    let previous = service.previous_spec.as_ref().filter(|_| service.update_status.is_none())?;
+    // Clients stop waiting at `completed`, which would be too early for new replicas.
+    let is_in_place = previous.mode == service.spec.mode
+        && (previous.task != service.spec.task || previous.endpoint != service.spec.endpoint);
+    let mut tasks = context.view.tasks_of_service(&service.id).filter(|task| task.is_wanted());
+    let is_applied = tasks.all(|task| task.is_up() && renewed(service, task, context.view.node_of(task)).is_none());
+    let status = UpdateStatus {
+        state: UpdateState::Completed,
+        started_at_ns: context.now_ns,
+        completed_at_ns: context.now_ns,
+        message: "update completed".into(),
+        since_version: service.spec_version,
+        promoted: false,
+    };
+    (is_in_place && is_applied).then(|| Service { update_status: Some(status), ..service.clone() })
 }
 
 /// Whether the next task of a slot could be on one node only, which takes none: it has its turn when that does again.
@@ -160,6 +182,7 @@ fn in_doubt(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<O
 /// It ended by itself, before or within `monitor` after it ran.
 fn failed_early(task: &Task, monitor: i64) -> bool {
     matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+        && !task.was_ended_by_platform()
         && (task.status.running_at_ns == 0 || task.applied_at_ns() - task.status.running_at_ns <= monitor)
 }
 
@@ -194,6 +217,11 @@ fn after_failure(
         }
         _ => format!("due to failure or early termination of task {}", culprit.id),
     };
+    // "; " is reserved for what a rollback has to give up.
+    let because = match culprit.status.err.as_str() {
+        "" => because,
+        error => format!("{because}: {}", error.replace("; ", ", ")),
+    };
     // A node that was paused has its turn after other changes, and to take those back would not help.
     let has_way_back = service.previous_spec.as_ref().is_some_and(|previous| replaces(previous, &service.spec));
     match config.failure_action {
@@ -206,7 +234,7 @@ fn after_failure(
             context.view.settle_in_place(&mut service.spec.task.container);
             service.previous_spec_version = 0;
             service.spec_version = context.view.version() + 1;
-            let message = format!("update rolled back {because}{without}");
+            let message = format!("{ROLLED_BACK}{because}{without}");
             service.update_status = Some(UpdateStatus {
                 state: UpdateState::RollbackStarted,
                 started_at_ns: context.now_ns,
@@ -305,7 +333,7 @@ fn advance(
         needs_the_same_room(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
     });
     waiting.sort_by_cached_key(|p| {
-        (p.failure.is_some(), fit_again && p.slot.never_had_room(), p.slot.is_running(), p.slot.place.clone())
+        (p.failure.is_some(), fit_again && p.slot.has_no_room(context.view), p.slot.is_running(), p.slot.place.clone())
     });
     let mut chosen = BTreeSet::new();
     for each in waiting.into_iter().take(places) {
@@ -375,7 +403,9 @@ fn finish(
     let before = service.update_status.clone().unwrap_or_default();
     // What it has had to do without.
     let without = before.message.find("; ").filter(|_| rollback).and_then(|at| before.message.get(at..));
-    let message = format!("{message}{}", without.unwrap_or_default());
+    let cause = before.message.strip_prefix(ROLLED_BACK).filter(|_| rollback).and_then(|rest| rest.split("; ").next());
+    let cause = cause.map(|cause| format!(", {cause}")).unwrap_or_default();
+    let message = format!("{message}{cause}{}", without.unwrap_or_default());
     let status = UpdateStatus { state, completed_at_ns: context.now_ns, message, ..before };
     (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
 }

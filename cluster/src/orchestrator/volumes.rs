@@ -24,7 +24,9 @@ pub(super) fn settled(context: &Context<'_>, service: &Service, slots: &[Slot<'_
         let last = writers(slot).filter(|_| !is_known).find(|task| is_there(&task.node_id))?;
         Some((number, last.node_id.to_string()))
     });
-    let found: Vec<_> = found.collect();
+    // A machine that has joined again still has its volumes.
+    let moved = known.iter().filter_map(|(slot, node)| Some((*slot, context.view.rejoined_as(node)?.id.to_string())));
+    let found: Vec<_> = found.chain(moved).collect();
     if found.is_empty() && known.values().all(|node| is_there(node)) {
         return None;
     }

@@ -77,7 +77,7 @@ impl Brain for Scheduler {
         let is_short = groups.values().flatten().any(|task| !task.status.err.is_empty());
         let mut kept = if is_short { awaiting_successors(view) } else { Vec::new() };
         for ((claim, ..), tasks) in groups {
-            if claim == Claim::None {
+            if claim >= Claim::Displaced {
                 round.keep_rooms(std::mem::take(&mut kept));
             }
             let Some(first) = tasks.first() else { continue };
@@ -94,7 +94,9 @@ impl Brain for Scheduler {
             if claim == Claim::Succeeds {
                 kept.extend(round.put_off(&mut free, &filter));
             }
-            let followers = service.filter(|_| claim == Claim::Succeeds).map(|it| round.demands.followers(it));
+            let followers = service
+                .filter(|_| matches!(claim, Claim::Succeeds | Claim::Displaced))
+                .map(|it| round.demands.followers(it));
             round.place(free, &filter, followers.unwrap_or_default());
         }
         let Round { taken, decision, .. } = round;
@@ -108,6 +110,8 @@ impl Brain for Scheduler {
 enum Claim {
     HasVolumes,
     Succeeds,
+    /// The task before it ran on a node that takes none now, so it has left no room.
+    Displaced,
     None,
 }
 
@@ -115,14 +119,19 @@ enum Claim {
 fn pending(view: &View) -> BTreeMap<(Claim, &ServiceId, u64), Vec<&Task>> {
     let (mut groups, mut left) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
     for task in view.unassigned().filter(|task| task.state() == TaskState::Pending && task.is_wanted()) {
-        let left: &BTreeSet<_> = left.entry(&task.service_id).or_insert_with(|| {
+        let left: &BTreeMap<Place, &Task> = left.entry(&task.service_id).or_insert_with(|| {
             let former = view.tasks_of_service(&task.service_id).filter(|it| !it.is_wanted() && it.hands_room_on());
-            former.map(|it| it.place()).collect()
+            let mut former: Vec<&Task> = former.map(AsRef::as_ref).collect();
+            former.sort_by(|a, b| a.age().cmp(&b.age()));
+            former.into_iter().map(|it| (it.place(), it)).collect()
         });
         let claim = match view.services().get(&task.service_id).and_then(|service| service.volume_node(task.slot)) {
             Some(_) => Claim::HasVolumes,
-            None if left.contains(&task.place()) => Claim::Succeeds,
-            None => Claim::None,
+            None => match left.get(&task.place()) {
+                Some(last) if view.node_of(last).is_some_and(|node| node.may_take_tasks()) => Claim::Succeeds,
+                Some(_) => Claim::Displaced,
+                None => Claim::None,
+            },
         };
         groups.entry((claim, &task.service_id, task.spec_version)).or_default().push(task);
     }

@@ -129,7 +129,7 @@ fn what_needs_no_other_container_changes_none() {
         assert_eq!(task.spec, world.view.services()["s"].spec.task);
         assert_eq!(task.endpoint.ports[0].published_port, 9090);
     }
-    assert_eq!(world.view.services()["s"].update_status, None);
+    assert_eq!(world.view.services()["s"].update_status.as_ref().unwrap().message, "update completed");
     let version = world.view.version();
     world.ticks(2);
     assert_eq!(world.view.version(), version, "nothing is left to do");

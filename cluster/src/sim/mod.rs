@@ -41,6 +41,8 @@ mod order;
 #[cfg(test)]
 mod placement;
 #[cfg(test)]
+mod platform;
+#[cfg(test)]
 mod services;
 #[cfg(test)]
 mod single;

@@ -213,7 +213,10 @@ fn a_rollback_does_without_the_port_that_another_service_has_got_meanwhile() {
     assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 2)]));
     assert_eq!(update_state(&world), UpdateState::RollbackCompleted);
     let said = world.view.services()["s"].update_status.clone().unwrap().message;
-    assert_eq!(said, "rollback completed; service other has its port 8080 now");
+    assert!(
+        said.starts_with("rollback completed, due to") && said.ends_with("(1); service other has its port 8080 now"),
+        "{said}"
+    );
     assert_eq!(["s", "other"].map(|name| world.view.services()[name].allocated_ports().len()), [0, 1]);
 }
 
@@ -272,7 +275,11 @@ fn a_rollback_does_without_the_address_that_a_container_has_got_meanwhile() {
     world.ticks(80);
     assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 1)]));
     let said = world.view.services()["s"].update_status.clone().unwrap().message;
-    assert_eq!(said, "rollback completed; container other has its address 10.9.0.50 now");
+    assert!(
+        said.starts_with("rollback completed, due to")
+            && said.ends_with("(1); container other has its address 10.9.0.50 now"),
+        "{said}"
+    );
 }
 
 #[test]
@@ -463,7 +470,7 @@ fn what_has_failed_for_good_gets_another_try_with_other_limits() {
     assert_eq!(world.up("s").len(), 0, "nothing says that it would do better");
     world.update_service("s", |spec| spec.task.resources.limits.memory_bytes = 100 << 20).unwrap();
     world.ticks(20);
-    assert_eq!((world.up("s").len(), update_state(&world)), (1, UpdateState::Unknown));
+    assert_eq!((world.up("s").len(), update_state(&world)), (1, UpdateState::Completed));
 }
 
 #[test]

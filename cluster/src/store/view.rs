@@ -13,8 +13,8 @@ use super::requests::Requests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, BlobReference, Cluster, ClusterId, ContainerSpec, MONITOR_DEFAULT_NS, Meta,
-    Network, NetworkId, Node, NodeId, PlacementStrategy, PortConfig, Resources, Service, ServiceId, ServiceSpec, Task,
-    TaskId, TaskSpec, TaskState, UpdateState, blob_references, is_dirty, is_way_to_tell,
+    Network, NetworkId, Node, NodeId, NodeState, PlacementStrategy, PortConfig, Resources, Service, ServiceId,
+    ServiceSpec, Task, TaskId, TaskSpec, TaskState, UpdateState, blob_references, is_dirty, is_way_to_tell,
 };
 
 #[cfg(test)]
@@ -207,6 +207,36 @@ impl View {
         name: &'n str,
     ) -> impl Iterator<Item = &'a Arc<Service>> + use<'a, 'n> {
         self.services.called(name)
+    }
+
+    /// The earlier entries of the machine with this host name and address, which has joined again as node `id`.
+    pub(crate) fn former_entries<'a>(
+        &'a self,
+        id: &'a str,
+        hostname: &'a str,
+        address: &'a str,
+    ) -> impl Iterator<Item = &'a Node> {
+        let joined_at = self
+            .nodes()
+            .get(id)
+            .map(|node| node.meta.created_at_ns)
+            .filter(|_| !hostname.is_empty() && !address.is_empty());
+        self.nodes().values().map(AsRef::as_ref).filter(move |other: &&Node| {
+            let is_earlier = Some(other.meta.created_at_ns) < joined_at && other.status.state != NodeState::Ready;
+            is_earlier && other.hostname() == hostname && other.status.addr == address
+        })
+    }
+
+    /// The node that the machine of node `id` has joined again as.
+    pub(crate) fn rejoined_as(&self, id: &str) -> Option<&Node> {
+        let former = self.nodes().get(id).filter(|node| node.status.state != NodeState::Ready)?;
+        let namesakes =
+            self.nodes().values().map(AsRef::as_ref).filter(|node: &&Node| node.hostname() == former.hostname());
+        namesakes
+            .filter(|node| {
+                self.former_entries(&node.id, node.hostname(), &node.status.addr).any(|it| it.id == former.id)
+            })
+            .max_by_key(|node| node.meta.created_at_ns)
     }
 
     /// All tasks, by id.

@@ -91,12 +91,12 @@ mod tests {
         };
         let check = |networks: &[NetworkAttachmentSpec]| checked(|task, _| task.networks = networks.to_vec());
         let lan = attached("ifname", "lan0");
+        assert_eq!(check(&[attached("speed", "1")]), Ok(()), "unknown options are kept, as in Docker");
         assert_eq!(check(&[lan.clone(), attached("sysctls", "net.ipv4.conf.IFNAME.forwarding=1")]), Ok(()));
         for (networks, words) in [
             (vec![lan.clone(), lan], "two interfaces of a container cannot be called lan0"),
             (vec![attached("ifname", "lo")], "can be called \"lo\""),
             (vec![attached("sysctls", "net.ipv4.conf.eth0.forwarding=1")], "unrecognised network interface sysctl"),
-            (vec![attached("speed", "1")], "DriverOpts is not supported"),
         ] {
             let error = check(&networks).unwrap_err();
             assert!(error.contains(words), "{error}");

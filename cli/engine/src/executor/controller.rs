@@ -351,6 +351,9 @@ fn of_lease(told: skep_runtime::Result<()>) -> Result<(), ExecutorError> {
     }
 }
 
+/// The characters of a health check's output that a task's error includes.
+const HEALTH_OUTPUT_MAX: usize = 200;
+
 fn observed(id: &str, state: &ContainerState, has_health_check: bool, ports: Vec<PortConfig>) -> Observed {
     let healthy = state.health.as_ref().and_then(|health| match health.status {
         HealthStatus::Starting => None,
@@ -364,8 +367,16 @@ fn observed(id: &str, state: &ContainerState, has_health_check: bool, ports: Vec
         (false, true) if state.stopped_by_user && healthy == Some(false) => Some("unhealthy container".to_owned()),
         (false, true) => None,
     };
+    let last_check = state.health.as_ref().and_then(|health| health.log.last()).filter(|check| check.exit_code != 0);
+    let words: Vec<&str> = last_check
+        .iter()
+        .flat_map(|check| check.output.split(char::is_control))
+        .flat_map(str::split_whitespace)
+        .collect();
     Observed {
         exists: true,
+        paused: state.status == Status::Paused,
+        health_output: skep_common::human::ellipsis(&words.join(" "), HEALTH_OUTPUT_MAX),
         running: matches!(state.status, Status::Running | Status::Paused),
         started: state.started_at.is_some(),
         healthy,

@@ -1,0 +1,88 @@
+//! What `service ps` says about failures, and what becomes of tasks that are paused or whose machine joins again.
+
+use std::time::Duration;
+
+use skep_tests::{Lab, swarm, wait_until};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+#[test]
+fn service_ps_shows_health_output_and_template_join() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let check = ["--health-cmd", "echo $WHY; exit 1", "--health-interval", "200ms", "--health-retries", "1"];
+    let why = r#"WHY={{join "-" .Service.Name "cold"}}"#;
+    node.skep(
+        &[
+            &["service", "create", "-d", "--name", "sick", "--init", "-e", why],
+            &check[..],
+            &["busybox", "sleep", "1000"],
+        ]
+        .concat(),
+    )
+    .ok();
+    wait_until(LIMIT, "the output of the health check", || {
+        let shown = node.skep(&["service", "ps", "sick"]).ok();
+        shown.contains("\"unhealthy: sick-cold\"").then_some(()).ok_or(shown)
+    });
+}
+
+#[test]
+fn a_paused_task_leaves_the_balancer_until_it_is_unpaused() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    node.skep(&["network", "create", "-d", "overlay", "--attachable", "net"]).ok();
+    node.skep(&[
+        "service",
+        "create",
+        "-d",
+        "--name",
+        "web",
+        "--replicas",
+        "2",
+        "--network",
+        "net",
+        "-p",
+        "8080:80",
+        "nginx",
+    ])
+    .ok();
+    swarm::wait_running(node, "web", 2);
+    let task = swarm::container_of(node, "web");
+    node.skep(&["run", "-d", "--init", "--name", "client", "--network", "net", "busybox", "sleep", "1000"]).ok();
+    for (verb, serving) in [("pause", 1), ("unpause", 2)] {
+        node.skep(&[verb, &task]).ok();
+        wait_until(LIMIT, &format!("{serving} tasks to serve"), || {
+            let addresses = swarm::lookup(node, "client", "tasks.web");
+            (addresses.len() == serving).then_some(()).ok_or(format!("{addresses:?}"))
+        });
+        wait_until(LIMIT, "every request to be answered", || {
+            (0..6).try_for_each(|_| swarm::fetch(node, node, 8080, "/").map(drop))
+        });
+    }
+    assert_eq!(swarm::tasks(node, "web").len(), 2, "no task was replaced");
+}
+
+#[test]
+fn a_machine_that_joins_again_keeps_its_labels_and_volumes() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let (manager, worker) = (lab.node(1), lab.node(2));
+    let old = manager.skep(&["node", "inspect", "-f", "{{.ID}}", "node2"]).ok();
+    manager.skep(&["node", "update", "--label-add", "disk=ssd", "node2"]).ok();
+    let place = ["--constraint", "node.labels.disk==ssd", "--volume-affinity", "--mount", "src=data,dst=/d"];
+    let program = ["busybox", "sh", "-c", "echo run >>/d/runs; exec sleep 1000"];
+    manager.skep(&[&["service", "create", "-d", "--init", "--name", "db"], &place[..], &program].concat()).ok();
+    swarm::wait_running(manager, "db", 1);
+    worker.skep(&["swarm", "leave"]).ok();
+    swarm::wait_status(manager, "node2", "Down");
+    swarm::join(manager, worker, "worker").ok();
+    wait_until(LIMIT, "the task to run on its volume again", || {
+        let runs = worker.skep(&["run", "--rm", "-v", "data:/d", "busybox", "cat", "/d/runs"]).ok();
+        (runs == "run\nrun").then_some(()).ok_or(runs)
+    });
+    manager.skep(&["node", "rm", &old]).ok();
+    assert_eq!(swarm::running(manager, "db")[0].node, "node2");
+}
