@@ -86,6 +86,9 @@ pub(crate) struct Deploy {
     #[arg(short, long, default_value = "true", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", action = clap::ArgAction::Set)]
     pub detach: bool,
+    /// Wait for the services to converge, and exit with 1 if an update is rolled back
+    #[arg(long)]
+    pub fail_on_rollback: bool,
     /// Format output of --plan ("pretty", "json")
     #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
     pub format: String,

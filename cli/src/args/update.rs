@@ -68,6 +68,9 @@ pub(crate) struct Update {
     /// Show what would change, and do nothing
     #[arg(long)]
     pub dry_run: bool,
+    /// Wait for the service to converge, and exit with 1 if the update is rolled back
+    #[arg(long)]
+    pub fail_on_rollback: bool,
     /// Add or update an environment variable
     #[arg(long, value_name = "list", value_parser = env::variable)]
     pub env_add: Vec<String>,

@@ -509,14 +509,19 @@ fn pruned(stack: &Project<'_>) {
 fn refused_before_anything_is_done(stack: &Project<'_>) {
     stack.file("taken.yaml", "services:\n  first: {image: busybox}\n  web: {image: busybox, ports: [\"8081:80\"]}\n");
     let taken = "port '8081' is already in use by service 'app_web'";
-    let planned = stack.run(&["stack", "deploy", "--plan", "-c", "taken.yaml", "other"]).ok();
+    let refused = |words: &[&str]| {
+        let plan = stack.run(words);
+        assert_eq!(plan.code, 1, "{plan}");
+        plan.stdout
+    };
+    let planned = refused(&["stack", "deploy", "--plan", "-c", "taken.yaml", "other"]);
     assert!(planned.contains("+ service other_first") && planned.contains(taken), "{planned}");
     let words = ["stack", "deploy", "--plan", "--format", "json", "-c", "taken.yaml", "other"];
-    let planned: serde_json::Value = serde_json::from_str(&stack.run(&words).ok()).unwrap();
+    let planned: serde_json::Value = serde_json::from_str(&refused(&words)).unwrap();
     assert_eq!(planned["Stack"], "other");
     let image = |resolve: &str| {
         let words = ["stack", "plan", "--resolve-image", resolve, "-c", "taken.yaml", "other"];
-        stack.run(&words).ok().contains("Image: busybox:latest@sha256:")
+        refused(&words).contains("Image: busybox:latest@sha256:")
     };
     assert!(image("always") && image("changed") && !image("never"));
     let deployed = stack.run(&["stack", "deploy", "-c", "taken.yaml", "other"]);
@@ -631,7 +636,8 @@ fn a_deploy_leads_to_what_its_file_says_whatever_was_before() {
     let twice = "services: {web: {image: nginx, networks: [a, b]}}\nnetworks:\n  a: &pool\n    \
                  ipam: {config: [{subnet: 10.9.0.0/24}]}\n  b: *pool\n";
     stack.file("compose.yaml", twice);
-    assert!(plan().contains("overlaps with 10.9.0.0/24 of network app_a"), "{}", plan());
+    let refused = stack.run(&["stack", "plan", "-c", "compose.yaml", "app"]);
+    assert!(refused.code == 1 && refused.stdout.contains("overlaps with 10.9.0.0/24 of network app_a"), "{refused}");
 }
 
 #[test]

@@ -136,17 +136,24 @@ impl Swarm {
         let tasks = self.client().list_tasks(asked).await?.tasks;
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes.into_iter();
         let nodes: BTreeMap<String, model::Node> = nodes.map(|node| (node.id.clone(), node.into())).collect();
+        let mut by_service: BTreeMap<&str, Vec<&api::Task>> = BTreeMap::new();
+        for task in tasks.iter().filter(|task| task.desired_state() <= TaskState::Running) {
+            by_service.entry(&task.service_id).or_default().push(task);
+        }
         for (id, spec) in wanted {
             // Newer than every task.
             let (spec_version, changed) = (u64::MAX, Some(request::spec(spec)?));
             let service: model::Service =
                 api::Service { id: id.clone(), spec: changed, spec_version, ..api::Service::default() }.into();
-            let own = tasks.iter().filter(|task| task.service_id == *id && task.desired_state() <= TaskState::Running);
+            let own = by_service.remove(id.as_str()).unwrap_or_default();
+            let models: Vec<model::Task> = own.iter().map(|told| (*told).clone().into()).collect();
+            let kept =
+                model::within_new_limit(&service, &Vec::from_iter(&models), |task| nodes.get(task.node_id.as_str()));
             let name = spec.name.as_deref().unwrap_or_default();
-            let dirty = own.filter_map(|told| {
-                let task: model::Task = told.clone().into();
+            let others = own.into_iter().zip(&models).filter(|(_, task)| kept.iter().all(|it| it.id != task.id));
+            let dirty = others.filter_map(|(told, task)| {
                 let place = (task.state() == TaskState::Running, task.place());
-                is_dirty(&service, &task, nodes.get(&told.node_id)).then(|| (place, shape::task(told).name_in(name)))
+                is_dirty(&service, task, nodes.get(&told.node_id)).then(|| (place, shape::task(told).name_in(name)))
             });
             // What does not run goes first.
             let dirty: BTreeMap<_, _> = dirty.collect();

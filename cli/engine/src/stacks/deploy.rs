@@ -89,7 +89,7 @@ impl Swarm {
             deployed.services.extend(id.filter(|id| !deployed.services.contains(id)));
         }
         if how.with_registry_auth {
-            for name in plan.unchanged.iter().chain(&plan.following) {
+            for name in &plan.unchanged {
                 self.renew_credentials(name, registries).await?;
             }
         }

@@ -19,14 +19,16 @@ mod deploy;
 mod devices;
 mod file;
 mod names;
+mod order;
 mod plan;
+mod privileges;
 mod remove;
 mod spec;
 mod state;
 mod trial;
 mod wanted;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_image::PullOptions;
 
@@ -201,6 +203,17 @@ impl Swarm {
         self.try_plan(&mut plan).await?;
         plan.name_tasks(self.tasks_replaced_by(&plan.changed).await?);
         plan.warnings.extend(plan.changed.values().filter_map(plan::runs_again));
+        for step in &plan.steps {
+            let is_new =
+                |grant: &&String| privileges::IGNORED_BY_DOCKER.contains(&grant.split(':').next().unwrap_or_default());
+            let new: Vec<&str> = step.grants.iter().filter(is_new).map(String::as_str).collect();
+            if !new.is_empty() {
+                plan.warnings.push(format!("{} gets what docker stack would ignore: {}", step.name, new.join(", ")));
+            }
+        }
+        let paths: BTreeSet<String> =
+            prepared.wanted.services.iter().flat_map(|spec| self.engine().docker_path_warnings(spec)).collect();
+        plan.warnings.extend(paths);
         Ok(plan)
     }
 }

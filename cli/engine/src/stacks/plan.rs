@@ -9,6 +9,7 @@ use skep_image::Digest;
 use super::addresses::reserve;
 use super::state::{State, belongs};
 use super::wanted::Wanted;
+use super::{order, privileges};
 use crate::blobs::{BlobKind, NewVersion};
 use crate::compose::kept;
 use crate::docker::blob::{Blob, BlobSpec};
@@ -45,9 +46,9 @@ pub struct Plan {
     /// The services that change, by their ids, as they will be.
     #[serde(skip)]
     pub(super) changed: BTreeMap<String, ServiceSpec>,
-    /// Services of the stack that nothing is asked for, and whose tasks a secret or a config replaces.
+    /// The requests for the `unchanged` services, in case a secret or a config changes them after all.
     #[serde(skip)]
-    pub(super) following: Vec<String>,
+    pub(super) dormant: BTreeMap<String, Asked>,
 }
 
 /// One object that is made, changed or removed.
@@ -72,6 +73,9 @@ pub struct Step {
     /// Whether a task stops before the one that replaces it starts (`stop-first`), or after (`start-first`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<String>,
+    /// The access to its nodes that a service gains.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub grants: Vec<String>,
     /// Why the swarm will not do it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
@@ -182,36 +186,63 @@ impl Plan {
         services
     }
 
-    /// Adds services whose tasks are replaced because a secret or a config holds something else.
+    /// The number of steps that the swarm will refuse.
+    pub fn refusals(&self) -> usize {
+        self.steps.iter().filter(|step| step.refused.is_some()).count()
+    }
+
+    /// The unchanged services of the stack that mount one version of a secret or config whose content changes. Managers do not name jobs.
+    pub(super) fn dormant_users(&self) -> Vec<Service> {
+        let changed = self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA));
+        let id = |step: &Step| {
+            if let Asked::Blob(_, _, Some(present)) = &step.asked { Some(present.id.clone()) } else { None }
+        };
+        let changed: BTreeSet<String> = changed.filter_map(id).collect();
+        let uses = |service: &&Service| {
+            let containers = service.spec.task_template.container_spec.iter();
+            let mut files = containers.flat_map(|it| it.secrets.iter().chain(&it.configs)).flatten();
+            files.any(|file| {
+                file.content_version.is_some()
+                    && file.secret_id.iter().chain(&file.config_id).any(|id| changed.contains(id))
+            })
+        };
+        let present = self
+            .dormant
+            .values()
+            .filter_map(|asked| if let Asked::Service(_, present) = asked { present.as_deref() } else { None });
+        present.filter(uses).cloned().collect()
+    }
+
+    /// Adds the services that change because a secret or config does. Those of the stack are updated like any other, in their turn.
+    /// The managers update the others together with the secret or config.
     pub(super) fn follow(&mut self, services: Vec<Service>) {
-        // That comes before any service is changed itself.
-        let mut place = self.steps.iter().position(|step| step.kind == Kind::Service).unwrap_or(self.steps.len());
+        let planned = self.steps.iter().filter(|step| step.kind == Kind::Service);
+        let mut planned: BTreeMap<String, Action> = planned.map(|step| (step.name.clone(), step.action)).collect();
         for service in services {
             let name = service.name().to_owned();
-            let known = self.steps.iter().find(|step| step.kind == Kind::Service && step.name == name);
-            let known = known.map(|step| step.action);
-            // A job has the other content when it runs again.
-            if known == Some(Action::Remove) || is_job(&service.spec) {
-                continue;
-            }
-            if known.is_none() {
-                if let Some(index) = self.unchanged.iter().position(|other| *other == name) {
-                    self.following.push(self.unchanged.remove(index));
+            match planned.get(&name) {
+                Some(Action::Remove) => continue,
+                Some(_) => {}
+                None => {
+                    let asked = self.dormant.remove(&name).unwrap_or(Asked::Nothing);
+                    planned.insert(name.clone(), Action::Update);
+                    self.steps.push(step(Kind::Service, name, Action::Update, asked));
                 }
-                self.steps.insert(place, step(Kind::Service, name, Action::Update, Asked::Nothing));
-                place += 1;
             }
             // As if it were forced to: no task has that content yet.
             self.changed.entry(service.id).or_insert(service.spec).task_template.force_update += 1;
         }
+        self.unchanged.retain(|name| !planned.contains_key(name));
+        order::sort(self);
     }
 
     /// Says which tasks are replaced, by the names of their services.
     pub(super) fn name_tasks(&mut self, mut replaced: BTreeMap<String, Vec<String>>) {
+        let specs: BTreeMap<_, _> = self.changed.values().map(|spec| (spec.name.as_deref(), spec)).collect();
         for step in self.steps.iter_mut().filter(|step| step.kind == Kind::Service) {
             if let Some(tasks) = replaced.remove(&step.name).filter(|tasks| !tasks.is_empty()) {
                 (step.tasks, step.action) = (tasks, Action::Replace);
-                let spec = self.changed.values().find(|spec| spec.name.as_deref() == Some(step.name.as_str()));
+                let spec = specs.get(&Some(step.name.as_str()));
                 // A job begins anew as a whole.
                 if let Some(spec) = spec.filter(|spec| !is_job(spec)) {
                     let update = spec.update_config.clone().unwrap_or_default();
@@ -249,7 +280,7 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
         unchanged: Vec::new(),
         warnings: wanted.warnings,
         changed: BTreeMap::new(),
-        following: Vec::new(),
+        dormant: BTreeMap::new(),
     };
     let remedy = format!("remove it with its stack by `skep stack rm {stack}`, or give it another name");
     for mut request in wanted.networks {
@@ -278,24 +309,40 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
                 let image = spec.task_template.container_spec.as_ref().and_then(|container| container.image.as_ref());
                 let mut changes = Vec::new();
                 differences(IMAGE, &Value::Null, &json!(image), &mut changes);
+                let grants = privileges::gained(None, &spec);
                 let made = step(Kind::Service, name, Action::Create, Asked::Service(Box::new(spec), None));
-                plan.steps.push(Step { changes, ..made });
+                plan.steps.push(Step { changes, grants, ..made });
             }
-            Some(present) => match service(name.clone(), spec, present)? {
+            Some(present) => match service(name.clone(), spec.clone(), present)? {
                 Some((step, after)) => {
                     plan.steps.push(step);
                     plan.changed.insert(present.id.clone(), after);
                 }
-                None => plan.unchanged.push(name),
+                None => {
+                    plan.dormant.insert(name.clone(), Asked::Service(Box::new(spec), Some(Box::new(present.clone()))));
+                    plan.unchanged.push(name);
+                }
             },
         }
     }
+    order::sort(&mut plan);
     Ok(plan)
 }
 
 fn step(kind: Kind, name: String, action: Action, asked: Asked) -> Step {
     let (changes, tasks) = (Vec::new(), Vec::new());
-    Step { kind, name, action, changes, tasks, parallelism: None, order: None, refused: None, asked }
+    Step {
+        kind,
+        name,
+        action,
+        changes,
+        tasks,
+        parallelism: None,
+        order: None,
+        grants: Vec::new(),
+        refused: None,
+        asked,
+    }
 }
 
 fn blob(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>) -> Step {
@@ -346,7 +393,8 @@ fn changed(name: String, Comparison { before, after }: Comparison, asked: Asked)
     let refused = (old != new).then(|| {
         format!("service mode change is not allowed: {name} is {old}, and {new} in the file: remove the service first")
     });
-    Some((Step { changes, refused, ..step(Kind::Service, name, Action::Update, asked) }, after))
+    let grants = privileges::gained(Some(&before), &after);
+    Some((Step { changes, grants, refused, ..step(Kind::Service, name, Action::Update, asked) }, after))
 }
 
 /// What differs, each by its path.
@@ -531,7 +579,8 @@ mod tests {
         let steps: Vec<_> = plan.steps.iter().map(|step| (step.action, step.name.as_str())).collect();
         assert_eq!(steps, [(Action::Update, "app_page"), (Action::Replace, "app_web")]);
         assert_eq!(plan.steps[1].tasks, ["app_web.1"]);
-        assert_eq!((plan.unchanged, plan.following), (vec!["app_db".to_owned()], vec!["app_web".to_owned()]));
+        assert!(matches!(plan.steps[1].asked, Asked::Service(..)), "it is updated in its turn");
+        assert_eq!(plan.unchanged, ["app_db"]);
     }
 
     #[test]

@@ -29,7 +29,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("external_links", "there are no links in a swarm: put both services on a network that is external"),
     ("pre_start", "tasks have nothing before them: make it a service of its own, and let this one depend on it"),
     ("provider", "nothing but containers can be a service"),
-    ("use_api_socket", "mount the socket of `skep api` as a volume"),
+    ("use_api_socket", "mount /var/run/docker.sock as a volume"),
     ("volumes_from", "tasks may be on different nodes: name the volumes"),
 ];
 
@@ -83,7 +83,7 @@ pub(super) fn service(
         name: Some(name(key)),
         labels: Some(labelled(&deploy.labels, [namespace, (IMAGE, image.as_str())])),
         task_template: TaskSpec {
-            container_spec: Some(container(project, key, service)?),
+            container_spec: Some(container(project, key, service, warnings)?),
             resources: Some(resources(service)),
             restart_policy: restart_policy(service),
             placement: Some(placement(project, key, service, &deploy.placement)?),
@@ -99,7 +99,7 @@ pub(super) fn service(
         rollback_config: deploy.rollback_config.as_ref().map(update_config).transpose()?,
         endpoint_spec: Some(EndpointSpec {
             mode: deploy.endpoint_mode.clone(),
-            ports: Some(service.ports.iter().map(|port| published(project, key, port)).collect::<Result<_>>()?),
+            ports: Some(ports(project, key, service, warnings)?),
             ..EndpointSpec::default()
         }),
         after: Some(after.collect()),
@@ -142,6 +142,13 @@ fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<War
     for (field, words) in LEFT_OUT.iter().filter(|(field, _)| is_said(field)) {
         warnings.push(project.warning(&["services", key, field], format!("not in a swarm: {words}")));
     }
+    let restart = service.restart.as_deref().unwrap_or_default();
+    let policy =
+        restart.split_once(':').filter(|(_, count)| count.parse::<u64>().is_ok()).map_or(restart, |(policy, _)| policy);
+    if !["", "no", "false", "always", "unless-stopped", "on-failure"].contains(&policy) {
+        let words = format!("{restart:?} is not one of no, always, unless-stopped, on-failure[:COUNT]");
+        return Err(refused(project.refused(&["services", key, "restart"], words)));
+    }
     shared::check(project, key, service, warnings)?;
     check_deploy(project, key, service, warnings);
     names::check(project, key, service, warnings);
@@ -179,7 +186,7 @@ fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<War
     Ok(())
 }
 
-fn container(project: &Project, key: &str, service: &Service) -> Result<ContainerSpec> {
+fn container(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<ContainerSpec> {
     let of_service = |field: &str, mode: &Option<String>| match mode.as_deref() {
         Some(mode) if mode.starts_with("service:") || mode.starts_with("container:") => {
             let words = "tasks may be on different nodes, and share nothing with others";
@@ -193,8 +200,7 @@ fn container(project: &Project, key: &str, service: &Service) -> Result<Containe
         soft: Some(limit.soft),
     };
     let mounts = service.volumes.iter().map(|one| mount(project, one, (NAMESPACE, project.name.as_str())));
-    let memory = service.tmpfs.iter().map(|text| tmpfs(project, key, text));
-    let mounts = mounts.map(Ok).chain(memory).collect::<Result<_>>()?;
+    let mounts = mounts.chain(service.tmpfs.iter().filter_map(|text| tmpfs(project, key, text, warnings))).collect();
     Ok(ContainerSpec {
         image: Some(image(project, key, service)),
         labels: Some(labelled(&service.labels, [(NAMESPACE, project.name.as_str())])),
@@ -252,7 +258,8 @@ fn hook(hook: &model::Hook) -> Hook {
 }
 
 /// `PATH[:OPTIONS]`, of which tasks know two; others say what every tmpfs is.
-fn tmpfs(project: &Project, key: &str, text: &str) -> Result<Mount> {
+/// With any other option it is left out, as `docker stack` leaves out every `tmpfs`.
+fn tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warning>) -> Option<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let mut memory = model::Tmpfs::default();
     let is_so_anyway = |option: &&str| matches!(*option, "" | "rw" | "noexec" | "nosuid" | "nodev");
@@ -267,13 +274,16 @@ fn tmpfs(project: &Project, key: &str, text: &str) -> Result<Mount> {
             _ => None,
         };
         if read.is_none() {
-            let words = format!("tasks know size and mode, not {option:?}");
-            return Err(refused(project.refused(&["services", key, "tmpfs"], words)));
+            let words = format!(
+                "{target} is not mounted: a service's tmpfs takes only size and mode. Remove the option {option:?}"
+            );
+            warnings.push(project.warning(&["services", key, "tmpfs"], words));
+            return None;
         }
     }
     let (kind, target) = ("tmpfs".to_owned(), target.to_owned());
     let asked = model::Mount { r#type: kind, target, tmpfs: Some(memory), ..model::Mount::default() };
-    Ok(mount(project, &asked, (NAMESPACE, project.name.as_str())))
+    Some(mount(project, &asked, (NAMESPACE, project.name.as_str())))
 }
 
 /// Whole, as the service will be told: else nobody could say whether it changes.
@@ -456,15 +466,40 @@ fn networks(project: &Project, key: &str, service: &Service) -> Result<Vec<Netwo
     Ok(attached)
 }
 
-fn published(project: &Project, key: &str, port: &Port) -> Result<PortConfig> {
-    let published = match port.published.as_deref() {
-        None | Some("") => None,
-        Some(text) => Some(text.parse::<u32>().map_err(|_| {
-            let words = format!("{text:?} is no port: a service has the same on every node");
-            refused(project.refused(&["services", key, "ports"], words))
-        })?),
-    };
-    Ok(PortConfig {
+/// As in `docker stack`, a range publishes each of its ports, and a later file replaces what an earlier one publishes at a port.
+fn ports(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<Vec<PortConfig>> {
+    let (mut ports, path) = (Vec::<PortConfig>::new(), ["services", key, "ports"]);
+    for port in &service.ports {
+        let Some(text) = port.published.as_deref().filter(|text| !text.is_empty()) else {
+            ports.push(published(port, None));
+            continue;
+        };
+        let invalid =
+            || refused(project.refused(&path, format!("published port {text:?} is neither a port nor a range")));
+        let (first, last) = skep_common::port::parse_range(text).ok_or_else(invalid)?;
+        for new in (first..=last).map(|number| published(port, Some(number.into()))) {
+            let place =
+                |it: &PortConfig| (it.published_port, it.protocol.clone().unwrap_or("tcp".into()), it.host_ip.clone());
+            let is_override = project.files.len() > 1 && first > 0;
+            match ports
+                .iter_mut()
+                .filter(|_| is_override)
+                .find(|old| old.published_port == new.published_port && place(old) == place(&new))
+            {
+                Some(old) => {
+                    warnings
+                        .push(project.warning(&path, format!("port {text} is published twice: the last entry counts")));
+                    *old = new;
+                }
+                None => ports.push(new),
+            }
+        }
+    }
+    Ok(ports)
+}
+
+fn published(port: &Port, published: Option<u32>) -> PortConfig {
+    PortConfig {
         name: port.name.clone(),
         protocol: port.protocol.clone(),
         target_port: Some(u32::from(port.target)),
@@ -472,7 +507,7 @@ fn published(project: &Project, key: &str, port: &Port) -> Result<PortConfig> {
         publish_mode: Some(port.mode.clone().unwrap_or_else(|| "ingress".to_owned())),
         host_ip: Some(port.host_ip.clone().unwrap_or_default()),
         source: None,
-    })
+    }
 }
 
 #[cfg(test)]
@@ -525,6 +560,7 @@ mod tests {
         for (keys, expected) in [
             ("scale: 2\ndeploy: {replicas: 3}", "services.web.deploy.replicas: it is left out: scale says"),
             ("mem_limit: 1g\ndeploy: {resources: {limits: {memory: 2g}}}", "services.web.mem_limit: it is left out"),
+            ("tmpfs: \"/tmp:nosuid,exec\"", "services.web.tmpfs: /tmp is not mounted"),
             ("deploy: {mode: global, replicas: 3}", "services.web.deploy.replicas: it is left out: each node"),
             ("restart: always\ndeploy: {restart_policy: {condition: none}}", "services.web.restart: not in a swarm"),
         ] {
@@ -539,11 +575,10 @@ mod tests {
         for (keys, expected) in [
             ("volumes_from: [\"container:x\"]", "services.web.volumes_from: tasks may be on different nodes"),
             ("network_mode: \"container:x\"", "services.web.network_mode: tasks may be on different nodes"),
-            ("tmpfs: \"/tmp:nosuid,exec\"", "services.web.tmpfs: tasks know size and mode, not \"exec\""),
             ("platform: arm", "services.web.platform: invalid platform \"arm\""),
             ("networks: {default: {ipv6_address: \"fd::1\"}}", "services.web.networks.default.ipv6_address: tasks get"),
-            ("restart: sometimes", "services.web.restart: unknown policy"),
-            ("use_api_socket: true", "services.web.use_api_socket: mount the socket"),
+            ("restart: sometimes", "services.web.restart: \"sometimes\" is not one of"),
+            ("use_api_socket: true", "services.web.use_api_socket: mount /var/run/docker.sock"),
             ("provider: {type: model}", "services.web.provider: nothing but containers"),
         ] {
             let error = asked(keys).map(drop).unwrap_err().to_string();

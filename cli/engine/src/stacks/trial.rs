@@ -1,6 +1,8 @@
 //! What of a plan would be refused, and which secrets and configs hold something else: the managers try it on a copy of what they
 //! have, before anything is done.
 
+use std::collections::BTreeMap;
+
 use prost::Message as _;
 use skep_cluster::api::trial::Change;
 use skep_cluster::api::{RemoveServiceRequest, Trial, TryChangesRequest, UpdateBlobRequest};
@@ -8,6 +10,7 @@ use skep_cluster::api::{RemoveServiceRequest, Trial, TryChangesRequest, UpdateBl
 use super::plan::{Asked, DATA, Plan, Step, text};
 use crate::blobs::{BlobKind, NewVersion};
 use crate::docker::blob::{Blob, BlobSpec};
+use crate::docker::service::ServiceSpec;
 use crate::error::{Error, Result};
 use crate::services::{ListServices, compare};
 use crate::swarm::Swarm;
@@ -22,7 +25,12 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub(super) async fn try_plan(&self, plan: &mut Plan) -> Result<()> {
-        let changes: Vec<Result<Option<Change>>> = plan.steps.iter().map(|step| change(plan, step)).collect();
+        let changed = plan
+            .changed
+            .iter()
+            .map(|(id, spec)| (spec.name.as_deref().unwrap_or_default(), (id.as_str(), spec)))
+            .collect();
+        let changes: Vec<Result<Option<Change>>> = plan.steps.iter().map(|step| change(&changed, step)).collect();
         let mut trials = Vec::new();
         for (step, change) in plan.steps.iter_mut().zip(changes) {
             let change = change.unwrap_or_else(|error| {
@@ -60,11 +68,12 @@ impl Swarm {
         }
         let replaced = plan.compared(tried.blobs.into_iter().map(NewVersion::from).collect());
         self.show_configs(plan).await?;
+        let mut followers = plan.dormant_users();
         if !replaced.is_empty() {
-            let mut services = ListServices::default();
-            replaced.into_iter().for_each(|id| services.filters.add("id", id));
-            plan.follow(self.list_services(&services).await?);
+            let services = self.list_services(&ListServices::default()).await?;
+            followers.extend(services.into_iter().filter(|service| replaced.contains(&service.id)));
         }
+        plan.follow(followers);
         Ok(())
     }
 
@@ -94,8 +103,7 @@ pub(super) fn changed_blob(kind: BlobKind, present: &Blob, spec: &BlobSpec) -> R
 }
 
 /// What the managers are asked for by a step, if they can refuse it.
-fn change(plan: &Plan, step: &Step) -> Result<Option<Change>> {
-    let present = || plan.changed.iter().find(|(_, spec)| spec.name.as_deref() == Some(step.name.as_str()));
+fn change(changed: &BTreeMap<&str, (&str, &ServiceSpec)>, step: &Step) -> Result<Option<Change>> {
     Ok(match &step.asked {
         Asked::Network(request) => Some(Change::CreateNetwork(networks::overlay(request)?)),
         Asked::Blob(kind, spec, None) => {
@@ -109,7 +117,7 @@ fn change(plan: &Plan, step: &Step) -> Result<Option<Change>> {
         Asked::Service(spec, None) => Some(compare::change(None, spec)?),
         Asked::Removal(id) => Some(Change::RemoveService(RemoveServiceRequest { r#ref: id.clone() })),
         Asked::Service(_, Some(_)) | Asked::Nothing => {
-            present().map(|(id, spec)| compare::change(Some(id.as_str()), spec)).transpose()?
+            changed.get(step.name.as_str()).map(|(id, spec)| compare::change(Some(id), spec)).transpose()?
         }
     })
 }

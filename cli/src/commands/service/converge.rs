@@ -24,6 +24,30 @@ pub(crate) async fn wait_for_all(swarm: &Swarm, services: &[String], quiet: bool
     Ok(())
 }
 
+/// As [`wait_for_all`], for `--fail-on-rollback`: fails if the update of one of `updated` was rolled back, or if the user interrupts.
+pub(crate) async fn wait_without_rollback(
+    swarm: &Swarm,
+    services: &[String],
+    updated: &[String],
+    quiet: bool,
+) -> Result<()> {
+    for service in services {
+        if !wait(swarm, service, quiet).await? {
+            anyhow::bail!("interrupted before the update was complete");
+        }
+    }
+    let mut failures = Vec::new();
+    for id in updated {
+        let service = swarm.service(id).await?;
+        let status = service.update_status.clone().unwrap_or_default();
+        if status.state.is_some_and(|state| state.starts_with("rollback")) {
+            failures.push(format!("service {}: {}", service.name(), status.message.unwrap_or_default()));
+        }
+    }
+    anyhow::ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
 /// Waits until every task runs and has done so for the update's monitor time, or until a job is done. False if the user has
 /// interrupted it.
 pub(crate) async fn wait(swarm: &Swarm, service: &str, quiet: bool) -> Result<bool> {

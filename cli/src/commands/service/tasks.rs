@@ -115,7 +115,7 @@ fn row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value
     let error = match (error.as_str(), no_trunc) {
         ("", _) => String::new(),
         (error, true) => format!("\"{error}\""),
-        (error, false) => format!("\"{}\"", human::ellipsis(&error.replace('\n', " "), ERROR_LENGTH_MAX)),
+        (error, false) => format!("\"{}\"", human::ellipsis(&cause_first(error).replace('\n', " "), ERROR_LENGTH_MAX)),
     };
     let state = capital(status.state.as_deref().unwrap_or_default());
     json!({
@@ -140,6 +140,16 @@ fn crash_loop(status: &TaskStatus, now: Timestamp) -> Option<String> {
 pub(crate) fn capital(word: &str) -> String {
     let mut characters = word.chars();
     characters.next().map(|first| first.to_uppercase().chain(characters).collect()).unwrap_or_default()
+}
+
+/// The column is narrow: where an error has a cause after Docker's general words, the cause comes first.
+fn cause_first(error: &str) -> String {
+    let exit = error.strip_prefix("task: non-zero exit (").and_then(|rest| rest.split_once("): "));
+    match (exit, error.strip_prefix("task: unhealthy container: ")) {
+        (Some((code, cause)), _) => format!("{cause} (exit {code})"),
+        (None, Some(output)) => format!("unhealthy: {output}"),
+        (None, None) => error.to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -28,8 +28,7 @@ pub(crate) fn run(node: &Node, args: &Update) -> Result<i32> {
                 true => swarm.plan_roll_back(&args.service).await?,
                 false => swarm.plan_edit(&args.service, &edit, registries, pinning).await?,
             };
-            plan::show(&plan, &args.format)?;
-            return Ok(0);
+            return plan::show(&plan, &args.format);
         }
         let changed = match args.roll_back {
             true => swarm.step_service(&args.service, Step::RollBack).await?,
@@ -39,7 +38,10 @@ pub(crate) fn run(node: &Node, args: &Update) -> Result<i32> {
             eprintln!("{warning}");
         }
         output::line(&args.service)?;
-        if !args.common.detach {
+        if args.fail_on_rollback {
+            let updated = [changed.id];
+            converge::wait_without_rollback(&swarm, &updated, &updated, args.common.quiet).await?;
+        } else if !args.common.detach {
             converge::wait(&swarm, &changed.id, args.common.quiet).await?;
         }
         Ok(0)

@@ -61,15 +61,17 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
             );
         }
         if args.plan {
-            plan::show(&plan, &args.format)?;
-            return Ok(0);
+            return plan::show(&plan, &args.format);
         }
         warn(&plan.warnings);
         let deployed = swarm.deploy_stack(plan, how, &registries, &mut tell).await?;
         warn(&deployed.warnings);
-        if !args.detach {
-            let awaited = [deployed.services, swarm.unsettled_services(&deployed.unchanged).await?].concat();
-            converge::wait_for_all(&swarm, &awaited, args.quiet).await?;
+        if !args.detach || args.fail_on_rollback {
+            let awaited = [deployed.services.clone(), swarm.unsettled_services(&deployed.unchanged).await?].concat();
+            match args.fail_on_rollback {
+                true => converge::wait_without_rollback(&swarm, &awaited, &deployed.services, args.quiet).await?,
+                false => converge::wait_for_all(&swarm, &awaited, args.quiet).await?,
+            }
         }
         Ok(0)
     })

@@ -37,18 +37,18 @@ pub(super) fn run(node: &Node, args: &Flags) -> Result<i32> {
         replace(file, prepared.written(&plan)?.as_bytes(), MODE, Durability::Whole)?;
         eprintln!("{} holds the plan, and what its secrets do: nobody but its owner can read it.", file.display());
     }
-    show(&plan, &args.format)?;
-    Ok(0)
+    show(&plan, &args.format)
 }
 
-/// Prints a plan, as JSON or for people.
-pub(crate) fn show(plan: &Plan, format: &str) -> Result<()> {
+/// Prints a plan, as JSON or for people. Returns the exit code: 1 if the swarm will refuse a step.
+pub(crate) fn show(plan: &Plan, format: &str) -> Result<i32> {
+    let code = i32::from(plan.refusals() > 0);
     if format != PRETTY {
-        return output::line(output::indented(&serde_json::to_value(plan)?)?);
+        return output::line(output::indented(&serde_json::to_value(plan)?)?).map(|()| code);
     }
     warn(&plan.warnings);
     let is_coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    output::print(&shown(plan, is_coloured))
+    output::print(&shown(plan, is_coloured)).map(|()| code)
 }
 
 /// How an action looks: its sign, its colour, and its word.
@@ -79,6 +79,9 @@ fn shown(plan: &Plan, is_coloured: bool) -> String {
         for line in step.changes.iter().flat_map(differences) {
             let colour = if line.starts_with('+') { 32 } else { 31 };
             writeln!(text, "    {}", paint(colour, &line)).ok();
+        }
+        for grant in &step.grants {
+            writeln!(text, "    {}", paint(33, &format!("grants {grant}"))).ok();
         }
         if !step.tasks.is_empty() {
             writeln!(text, "    tasks: {}{}", step.tasks.join(", "), manner(step.parallelism, step.order.as_deref()))
@@ -127,6 +130,9 @@ fn summary(plan: &Plan) -> String {
     match plan.is_empty() {
         true if plan.stack.is_empty() => format!("Nothing changes: {} is as it would be.", plan.unchanged.join(", ")),
         true => format!("Nothing changes: {} services are as their file says.", plan.unchanged.len()),
+        false if plan.refusals() > 0 => {
+            format!("Nothing will be done: the swarm will refuse {} of the steps.", plan.refusals())
+        }
         false => format!(
             "{} to create, {} to change in place, {} to change with new tasks, {} to remove; {} services stay as they are.",
             count(Action::Create),

@@ -1,0 +1,98 @@
+//! Orders the steps of a plan as a graph: a service is changed after the services that it depends on, and after those that give up
+//! a port or a virtual address which it takes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::plan::{Action, Asked, Kind, Plan, Step};
+use crate::docker::service::ServiceSpec;
+
+/// What only one service can have at a time.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Resource<'a> {
+    /// Protocol and number.
+    Port(&'a str, u32),
+    Address(&'a str),
+}
+
+fn resources(spec: &ServiceSpec) -> BTreeSet<Resource<'_>> {
+    let ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).flatten().filter_map(|port| {
+        Some(Resource::Port(
+            port.protocol.as_deref().unwrap_or("tcp"),
+            port.published_port.filter(|number| *number > 0)?,
+        ))
+    });
+    let addresses =
+        spec.task_template.networks.iter().flatten().filter_map(|network| network.virtual_address.as_deref());
+    let addresses = addresses.filter_map(|address| address.split('/').next()).filter(|address| !address.is_empty());
+    ports.chain(addresses.map(Resource::Address)).collect()
+}
+
+/// Networks, secrets, configs and removals depend on nothing and stay in front. If the edges of resources form a cycle, as when two
+/// services swap ports, the dependencies alone decide, and the managers' trial shows the refusal.
+pub(super) fn sort(plan: &mut Plan) {
+    let is_first = |step: &Step| step.kind != Kind::Service || step.action == Action::Remove;
+    let (first, services): (Vec<Step>, Vec<Step>) = std::mem::take(&mut plan.steps).into_iter().partition(is_first);
+    let order = {
+        // Unchanged services are nodes too: dependencies lead through them.
+        let steps = services.iter().map(|step| (step.name.as_str(), &step.asked));
+        let nodes: Vec<(&str, &Asked)> =
+            steps.chain(plan.dormant.iter().map(|(name, asked)| (name.as_str(), asked))).collect();
+        let dependencies = dependencies(&nodes);
+        topological(nodes.len(), &[dependencies.clone(), handovers(&nodes)].concat())
+            .or_else(|| topological(nodes.len(), &dependencies))
+            .unwrap_or_else(|| (0..nodes.len()).collect())
+    };
+    let mut services: Vec<Option<Step>> = services.into_iter().map(Some).collect();
+    plan.steps =
+        first.into_iter().chain(order.into_iter().filter_map(|index| services.get_mut(index)?.take())).collect();
+}
+
+/// Edges from a service to those that depend on it.
+fn dependencies(nodes: &[(&str, &Asked)]) -> Vec<(usize, usize)> {
+    let indexes: BTreeMap<&str, usize> = nodes.iter().map(|(name, _)| *name).zip(0..).collect();
+    let mut edges = Vec::new();
+    for (index, (_, asked)) in nodes.iter().enumerate() {
+        let Asked::Service(spec, _) = asked else { continue };
+        let earlier = spec.after.iter().flatten().filter_map(|dependency| indexes.get(dependency.service.as_str()));
+        edges.extend(earlier.map(|earlier| (*earlier, index)));
+    }
+    edges
+}
+
+/// Edges from a service that gives up a resource to those that take it.
+fn handovers(nodes: &[(&str, &Asked)]) -> Vec<(usize, usize)> {
+    let (mut freed, mut taken) = (Vec::new(), BTreeMap::<Resource<'_>, Vec<usize>>::new());
+    for (index, (_, asked)) in nodes.iter().enumerate() {
+        let Asked::Service(spec, present) = asked else { continue };
+        let mut before = present.as_ref().map(|present| resources(&present.spec)).unwrap_or_default();
+        for resource in resources(spec) {
+            if !before.remove(&resource) {
+                taken.entry(resource).or_default().push(index);
+            }
+        }
+        freed.extend(before.into_iter().map(|resource| (resource, index)));
+    }
+    freed
+        .iter()
+        .flat_map(|(resource, giver)| taken.get(resource).into_iter().flatten().map(|taker| (*giver, *taker)))
+        .collect()
+}
+
+/// The nodes in an order that follows the edges, the lowest first where there is a choice. `None` for a cycle.
+fn topological(count: usize, edges: &[(usize, usize)]) -> Option<Vec<usize>> {
+    let (mut waiting, mut later) = (vec![0_usize; count], vec![Vec::new(); count]);
+    for &(from, to) in edges {
+        waiting[to] += 1;
+        later[from].push(to);
+    }
+    let mut ready: BTreeSet<usize> = (0..count).filter(|node| waiting[*node] == 0).collect();
+    let mut order = Vec::with_capacity(count);
+    while let Some(node) = ready.pop_first() {
+        order.push(node);
+        for &next in &later[node] {
+            waiting[next] -= 1;
+            ready.extend((waiting[next] == 0).then_some(next));
+        }
+    }
+    (order.len() == count).then_some(order)
+}

@@ -1,0 +1,40 @@
+//! Lists the access to its nodes that a service has beyond that of an ordinary container.
+
+use crate::docker::service::ServiceSpec;
+
+/// What `after` has and `before` has not.
+pub(super) fn gained(before: Option<&ServiceSpec>, after: &ServiceSpec) -> Vec<String> {
+    let had = before.map(privileges).unwrap_or_default();
+    privileges(after).into_iter().filter(|privilege| !had.contains(privilege)).collect()
+}
+
+/// The keys that `docker stack deploy` ignores, so that a file may have had them without effect.
+pub(super) const IGNORED_BY_DOCKER: [&str; 6] = ["privileged", "pid", "ipc", "userns_mode", "security_opt", "devices"];
+
+/// Each in the words of a Compose file.
+fn privileges(spec: &ServiceSpec) -> Vec<String> {
+    let mut found = Vec::new();
+    let Some(container) = &spec.task_template.container_spec else { return found };
+    found.extend((container.privileged == Some(true)).then(|| "privileged: true".to_owned()));
+    for (key, mode) in
+        [("pid", &container.pid_mode), ("ipc", &container.ipc_mode), ("userns_mode", &container.userns_mode)]
+    {
+        found.extend((mode.as_deref() == Some("host")).then(|| format!("{key}: host")));
+    }
+    let mut networks = spec.task_template.networks.iter().flatten();
+    found.extend(networks.any(|network| network.target.as_deref() == Some("host")).then(|| "network: host".to_owned()));
+    found.extend(container.capability_add.iter().flatten().map(|name| format!("cap_add: {name}")));
+    let options = container.security_opt.iter().flatten().filter(|option| !option.starts_with("no-new-privileges"));
+    found.extend(options.map(|option| format!("security_opt: {}", skep_common::human::ellipsis(option, 60))));
+    found.extend(container.devices.iter().flatten().map(|device| format!("devices: {}", device.path_on_host)));
+    for mount in container.mounts.iter().flatten().filter(|mount| mount.kind == "bind") {
+        // A socket can be used through a read-only mount.
+        let access = match mount.read_only {
+            _ if mount.source.ends_with("/docker.sock") => "full control of the node",
+            Some(true) => "read-only",
+            _ => "writable",
+        };
+        found.push(format!("host path: {} ({access})", mount.source));
+    }
+    found
+}
