@@ -81,6 +81,15 @@ impl PlatformChoice {
     /// [`crate::ErrorKind::BadArgument`].
     pub fn read(text: Option<&str>) -> Result<Self> {
         let read = |text: &str| {
+            let host = Platform::host();
+            // One word is an operating system or an architecture; the other part is this machine's.
+            let text = match text {
+                "linux" | "windows" => format!("{text}/{}", host.architecture),
+                "amd64" | "x86_64" | "arm64" | "aarch64" | "arm" | "386" | "ppc64le" | "s390x" | "riscv64" => {
+                    format!("{}/{text}", host.os)
+                }
+                _ => text.to_owned(),
+            };
             text.parse::<Platform>().map_err(|error| Error::bad_argument(format!("invalid platform: {error}")))
         };
         Ok(Self(text.filter(|text| !text.is_empty()).map(read).transpose()?))

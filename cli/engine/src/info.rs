@@ -12,14 +12,15 @@ use skep_runtime::state::Status;
 use skep_runtime::{LOG_DRIVERS, Runtime};
 
 pub use self::daemon::daemon_version;
-use crate::VERSION;
 use crate::docker::API_VERSION;
+use crate::docker::info::Component;
 use crate::docker::info::{DiscoveredDevice, Info, Peer, SwarmInfo, Version};
 use crate::docker::swarm as docker_swarm;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 use crate::host;
 use crate::swarm::root::told;
+use crate::{DOCKER_VERSION, VERSION};
 
 impl Engine {
     /// Everything there is to say; the part about the swarm never fails, it says what failed.
@@ -75,7 +76,7 @@ impl Engine {
             ncpu: processor_count() as u64,
             mem_total: host::memory_bytes(),
             name: text(host.as_ref().map(|host| host.nodename())),
-            server_version: VERSION.to_owned(),
+            server_version: DOCKER_VERSION.to_owned(),
             swarm: inactive(),
             security_options: security_options(&runtime),
             cdi_spec_dirs: Some(roots.device_directories().map(|path| path.to_string_lossy().into_owned()).to_vec()),
@@ -109,7 +110,8 @@ pub fn version() -> Version {
     let kernel =
         nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
     Version {
-        version: VERSION.to_owned(),
+        version: DOCKER_VERSION.to_owned(),
+        components: Some(vec![Component { name: "skep".to_owned(), version: VERSION.to_owned(), details: None }]),
         api_version: API_VERSION.to_owned(),
         os: "linux".to_owned(),
         arch: skep_common::host_architecture().to_owned(),

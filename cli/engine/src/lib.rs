@@ -57,3 +57,9 @@ pub use skep_common::{ErrorKind, template};
 
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The Docker Engine release with the same API version. Clients compare the version fields with their minimum.
+pub const DOCKER_VERSION: &str = "29.7.0";
+
+/// The Docker Compose release whose commands and file format `skep compose` follows.
+pub const COMPOSE_VERSION: &str = "5.5.1";

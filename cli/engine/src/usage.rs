@@ -87,10 +87,9 @@ pub struct Totals {
 fn of_images(usage: &DiskUsage) -> Totals {
     let used = usage.images.iter().filter(|image| image.containers > 0);
     Totals {
-        active: used.clone().count(),
+        active: used.count(),
         total: usage.images.len(),
-        // What several of the others share goes with the last of them.
-        reclaimable: usage.layers_size - used.map(|image| image.size - image.shared_size).sum::<i64>(),
+        reclaimable: usage.layers_size - usage.used_layers_size,
         size: usage.layers_size,
     }
 }
@@ -132,7 +131,10 @@ impl Engine {
         let listed = ListContainers { all: true, size: wants(Kind::Container), ..ListContainers::default() };
         let containers = self.list_containers(&listed)?;
         if wants(Kind::Image) {
-            usage.layers_size = Layers::of(&self.runtime()?.images().list()?).size();
+            let mut images = self.runtime()?.images().list()?;
+            usage.layers_size = Layers::of(&images).size();
+            images.retain(|image| containers.iter().any(|container| container.image_id == image.id.to_string()));
+            usage.used_layers_size = Layers::of(&images).size();
             let listed = ListImages { shared_size: true, containers: true, ..ListImages::default() };
             usage.images = self.list_images(&listed)?;
         }

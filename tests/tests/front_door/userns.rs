@@ -128,7 +128,7 @@ fn the_machines_owner_says_who_containers_are() {
     assert!(ids(&[]) > 0);
     assert_eq!(ids(&["--userns", "host"]), 0);
     let info = skep(&["info"]);
-    assert!(info.stderr.contains("skep does not heed log-opts (give containers --log-driver"), "{info}");
+    assert!(info.stderr.contains("skep ignores log-opts (give containers --log-driver"), "{info}");
     assert!(info.ok().contains("  userns\n"));
     assert!(!one.skep(&["info"]).ok().contains("  userns\n"));
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
-use futures::stream;
+use futures::{StreamExt, stream};
 use serde::Deserialize;
 use skep_engine::docker::progress::Line;
 use skep_engine::images::{ImportImage, LoadImages, PlatformChoice, SaveImages, words};
@@ -58,7 +58,11 @@ pub(super) async fn load(
         }
         Ok::<(), Failure>(())
     });
-    Ok(transfer::told(lines))
+    // Without progress, Docker sends the status only when the images are there. Clients rely on that.
+    match is_quiet {
+        true => Ok(transfer::told(stream::iter(lines.collect::<Vec<_>>().await))),
+        false => Ok(transfer::told(lines)),
+    }
 }
 
 /// `POST /images/create?fromSrc=…`: of the request's body, or of what is at an address.

@@ -47,7 +47,18 @@ async fn list(
     if !asked.status.0 || version < Version(41) {
         services.iter_mut().for_each(|service| service.service_status = None);
     }
+    services.iter_mut().for_each(omit_first_content_version);
     Ok(Json(services))
+}
+
+/// Clients compare the references to secrets and configs with those they sent, so content that never changed has no version.
+fn omit_first_content_version(service: &mut Service) {
+    let specs = [Some(&mut service.spec), service.previous_spec.as_mut()].into_iter().flatten();
+    for container in specs.filter_map(|spec| spec.task_template.container_spec.as_mut()) {
+        for reference in container.secrets.iter_mut().chain(&mut container.configs).flatten() {
+            reference.content_version.take_if(|version| *version == 1);
+        }
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -76,6 +87,7 @@ async fn inspect(
             *amounts = amounts.take().filter(|amounts| *amounts != Amounts::default());
         }
     }
+    omit_first_content_version(&mut service);
     Ok(Json(service))
 }
 

@@ -58,8 +58,10 @@ pub(super) async fn build(State(node): State<Node>, asked: All, headers: HeaderM
             let telling = spawn_blocking(move || tell(output, &teller));
             let built = run(&node.engine, &request, archive, (input, client));
             // What was said on the way comes before the end.
-            Handle::current().block_on(telling).ok();
-            built
+            match (built, Handle::current().block_on(telling)) {
+                (Err(error), Ok(Some(step))) => Err(Error::new(error.kind(), step)),
+                (built, _) => built,
+            }
         });
         let end: Vec<Result<Line>> = match built.await {
             Ok(id) => outcome(&wanted, &id).into_iter().map(Ok).collect(),
@@ -90,17 +92,26 @@ fn run(
     }
 }
 
-/// Passes on what a program says, until it ends or nobody listens.
-fn tell(output: impl Read, teller: &mpsc::Sender<Result<Line>>) {
+/// Streams buildah's output until it ends or the client disconnects. Returns the error of a `RUN` step that failed.
+fn tell(output: impl Read, teller: &mpsc::Sender<Result<Line>>) -> Option<String> {
     let mut output = BufReader::new(output);
-    let mut line = Vec::new();
+    let (mut line, mut failure) = (Vec::new(), None);
     while output.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
-        let told = Ok(Line::stream(String::from_utf8_lossy(&line)));
-        if transfer::send(&Handle::current(), teller, told, SILENCE_MAX).is_err() {
-            return;
+        let text = String::from_utf8_lossy(&line);
+        failure = failed_step(&text).or(failure);
+        if transfer::send(&Handle::current(), teller, Ok(Line::stream(text)), SILENCE_MAX).is_err() {
+            break;
         }
         line.clear();
     }
+    failure
+}
+
+/// Docker's message, which clients match, for buildah's `building at STEP "RUN COMMAND": …: exit status CODE`.
+fn failed_step(line: &str) -> Option<String> {
+    let (command, reason) = line.split_once("building at STEP \"RUN ")?.1.rsplit_once("\": ")?;
+    let code: u8 = reason.trim_end().rsplit_once("exit status ")?.1.parse().ok()?;
+    Some(format!("The command '/bin/sh -c {command}' returned a non-zero code: {code}"))
 }
 
 /// What clients look for at the end.
@@ -294,5 +305,12 @@ mod tests {
         assert_eq!(lines.recv().await.unwrap().unwrap(), Line::stream("STEP 1\n"));
         assert_eq!(lines.recv().await.unwrap().unwrap(), Line::stream("STEP"));
         assert!(lines.recv().await.is_none());
+    }
+
+    #[test]
+    fn a_failed_step_is_reported_in_dockers_words() {
+        let failed = failed_step("Error: building at STEP \"RUN exit 3\": while running runtime: exit status 3\n");
+        assert_eq!(failed.as_deref(), Some("The command '/bin/sh -c exit 3' returned a non-zero code: 3"));
+        assert_eq!(failed_step("Error: building at STEP \"COPY a b\": no such file\n"), None);
     }
 }

@@ -3,12 +3,13 @@
 
 use std::path::PathBuf;
 
+use skep_common::mount_point;
 use skep_net::Net;
 use skep_runtime::config::{
     ContainerConfig, Device, DeviceRequest, HealthCheck, LogConfig, NetworkMode, RestartPolicy, Ulimit,
 };
 
-use super::{limits, mounts, networks, ports};
+use super::{limits, mounts, networks, ports, validate};
 use crate::ErrorKind;
 use crate::docker::create::{self as docker, CreateRequest, HealthConfig, HostConfig};
 use crate::docker::{Maybe, refuse, refuse_all};
@@ -28,8 +29,10 @@ pub(super) struct Read {
 pub(super) fn read(net: &Net, name: Option<&str>, request: &CreateRequest) -> Result<Read> {
     let asked = &request.config;
     let host = request.host_config.clone().unwrap_or_default();
-    refuse_all(&request.other)?;
+    // docker-py sends this field here as well as in `HostConfig`. Docker ignores it.
+    request.other.iter().filter(|(name, _)| *name != "Runtime").try_for_each(|(name, value)| refuse(name, value))?;
     refuse_unknown(&host)?;
+    validate::request(request)?;
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let (network, endpoints) = networks::of_request(request)?;
     let config = ContainerConfig {
@@ -38,7 +41,7 @@ pub(super) fn read(net: &Net, name: Option<&str>, request: &CreateRequest) -> Re
         cmd: asked.cmd.clone().unwrap_or_default(),
         entrypoint: asked.entrypoint.clone(),
         env: asked.env.clone().unwrap_or_default(),
-        working_dir: text(&asked.working_dir),
+        working_dir: mount_point::target(&asked.working_dir).or_else(|| text(&asked.working_dir)),
         user: text(&asked.user),
         hostname: text(&asked.hostname),
         domainname: text(&asked.domainname),
@@ -179,6 +182,8 @@ pub(crate) fn security_option(text: &str) -> Result<String> {
     let Some((key, value)) = text.split_once('=').or_else(|| text.split_once(':')) else {
         return match text {
             "no-new-privileges" => Ok(text.to_owned()),
+            "writable-cgroups" => Ok(format!("{text}=true")),
+            "disable" => Ok("label=disable".to_owned()),
             _ => Err(Error::bad_argument(format!("invalid --security-opt: {text:?}"))),
         };
     };

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use skep_runtime::Runtime;
 use skep_runtime::config::{MountSpec, MountType};
 
-use super::{config, leases};
+use super::{config, leases, requested, validate};
+use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::docker::create::{CreateRequest, CreateResponse};
 use crate::engine::Engine;
@@ -47,7 +48,7 @@ impl Engine {
     /// Refuses a request that cannot be carried out whatever images, networks and containers there are.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
     pub fn check_container(&self, request: &CreateContainer) -> Result<()> {
         read(&self.runtime()?, request).map(drop)
     }
@@ -55,9 +56,9 @@ impl Engine {
     /// Makes a container of an image that is here. An overlay of the swarm lends it an address.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`] for an image, network, volume or container that is not there,
-    /// [`crate::ErrorKind::Conflict`] for a name that is taken, [`crate::ErrorKind::BadArgument`] and
-    /// [`crate::ErrorKind::NotSupported`] for what cannot be.
+    /// [`ErrorKind::NotFound`] for an image, network, volume or container that is not there,
+    /// [`ErrorKind::Conflict`] for a name that is taken, [`ErrorKind::BadArgument`] and
+    /// [`ErrorKind::NotSupported`] for what cannot be.
     pub async fn create_container(&self, request: CreateContainer) -> Result<CreateResponse> {
         let engine = self.clone();
         match aside(move || engine.begin_container(&request)).await? {
@@ -79,7 +80,13 @@ impl Engine {
         read.warnings.extend(choice.check(&request.body.config.image, &image)?);
         // Unlike a task, nobody makes it anew elsewhere.
         runtime.images().settle_image(&image.id)?;
-        let overlays = self.overlays(&runtime, &read.config)?;
+        read.warnings.extend(validate::on_host(&runtime, &mut read.config)?);
+        read.config.request = requested::to_store(&request.body, &image.config);
+        let overlays = match self.overlays(&runtime, &read.config) {
+            // As in Docker, a network has to exist only when the container starts.
+            Err(error) if error.kind() == ErrorKind::NotFound && !request.starts => Vec::new(),
+            overlays => overlays?,
+        };
         if !overlays.is_empty() {
             return Ok(Begun::OnOverlays(Box::new(Unfinished { runtime, read, overlays })));
         }
@@ -109,7 +116,7 @@ impl Engine {
     /// The addresses that the swarm has lent to a container.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`ErrorKind::NotFound`].
     pub fn leases(&self, name_or_id: &str) -> Result<Vec<leases::Lease>> {
         Ok(leases::of_container(&self.runtime()?.record(name_or_id)?.0))
     }

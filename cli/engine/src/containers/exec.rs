@@ -32,7 +32,12 @@ impl Engine {
             hangs_up: false,
             id: None,
         };
-        Ok((self.runtime()?.ready_for_exec(name_or_id)?, options))
+        let runtime = self.runtime()?;
+        let id = runtime.ready_for_exec(name_or_id)?;
+        if let Some(user) = &options.user {
+            runtime.check_user(&id, user)?;
+        }
+        Ok((id, options))
     }
 
     /// Refuses a container in which nothing can be run now.

@@ -16,7 +16,7 @@ use skep_runtime::state::{ContainerState, Health, Status};
 use skep_runtime::{ContainerDetails, ContainerFiles, Volumes};
 
 use super::list::sizes;
-use super::{block, mounts, networks};
+use super::{block, mounts, networks, requested};
 use crate::docker::container::{self as docker, Container, NetworkSettings, State};
 use crate::docker::create::{
     Config, DeviceMapping, DeviceRequest, EndpointAddresses, EndpointSettings, HealthConfig, HostConfig, LogConfig,
@@ -49,7 +49,7 @@ fn container(details: ContainerDetails, volumes: &Volumes) -> Container {
     let mut words = record.resolved.entrypoint.iter().chain(&record.resolved.cmd).cloned();
     let log_path =
         if matches!(record.config.log.driver.as_str(), "" | "json-file") { text(&files.log) } else { String::new() };
-    Container {
+    let derived = Container {
         path: words.next().unwrap_or_default(),
         args: words.collect(),
         state: state_of(&state),
@@ -71,9 +71,10 @@ fn container(details: ContainerDetails, volumes: &Volumes) -> Container {
         app_armor_profile: app_armor_profile(&record.config),
         network_settings: network_settings(&record, sandbox.as_ref()),
         created: record.created.to_string(),
-        id: record.id,
+        id: record.id.clone(),
         ..Container::default()
-    }
+    };
+    requested::show(derived, &record)
 }
 
 fn text(path: &Path) -> String {
@@ -146,11 +147,16 @@ fn state_of(state: &ContainerState) -> State {
         error: state.error.clone(),
         started_at: time(state.started_at),
         finished_at: time(state.finished_at),
-        health: state.health.as_ref().map(health_of),
+        health: state.health.as_ref().map(|health| health_of(state, health)),
     }
 }
 
-fn health_of(health: &Health) -> docker::Health {
+/// As in Docker, a container that has stopped is unhealthy.
+pub(super) fn health_status(state: &ContainerState, health: &Health) -> &'static str {
+    if state.status.is_active() { health.status.as_str() } else { "unhealthy" }
+}
+
+fn health_of(state: &ContainerState, health: &Health) -> docker::Health {
     let log = health.log.iter().map(|result| docker::HealthResult {
         start: result.start.to_string(),
         end: result.end.to_string(),
@@ -158,7 +164,7 @@ fn health_of(health: &Health) -> docker::Health {
         output: result.output.clone(),
     });
     docker::Health {
-        status: health.status.as_str().to_owned(),
+        status: health_status(state, health).to_owned(),
         failing_streak: health.failing_streak,
         log: Some(log.collect()),
     }
@@ -281,7 +287,7 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
         shm_size: Some(config.shm_size.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(64 << 20)),
         storage_opt: Some(config.storage_opt.clone()).filter(|options| !options.is_empty()),
         sysctls: Some(config.sysctls.clone()),
-        runtime: Some("libcontainer".to_owned()),
+        runtime: Some("runc".to_owned()),
         resources: resources(config, cgroup_parent),
         annotations: Some(config.annotations.clone()),
         ..host_mounts(config)
@@ -336,7 +342,7 @@ fn resources(config: &ContainerConfig, cgroup_parent: String) -> Resources {
         memory_swap: Some(limits.memory_swap.or(limits.memory.map(|memory| memory * 2)).unwrap_or(0)),
         oom_kill_disable: Some(Some(limits.oom_kill_disable)),
         memory_swappiness: limits.memory_swappiness.map(Some),
-        pids_limit: Some(limits.pids),
+        pids_limit: Some(limits.pids.map(|limit| limit.max(0))),
         ulimits: Some(Some(ulimits.collect())),
         ..block::shown(&limits.block_devices)
     }
@@ -369,7 +375,7 @@ fn network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> Netw
             shown.driver_opts = networks::driver_options(asked);
             let link_local: Vec<String> = asked.link_local.iter().map(IpAddr::to_string).collect();
             let asked = EndpointAddresses {
-                ipv4_address: asked.address.map(|address| address.to_string()),
+                ipv4_address: asked.address.filter(|_| !asked.address_is_assigned).map(|address| address.to_string()),
                 ipv6_address: asked.ipv6_address.map(|address| address.to_string()),
                 link_local_ips: (!link_local.is_empty()).then_some(link_local),
             };

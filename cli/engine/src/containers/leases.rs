@@ -157,6 +157,7 @@ impl Engine {
         endpoint.network = network.id;
         endpoint.overlay = config_from.is_empty();
         endpoint.network_name = Some(network_name.clone());
+        endpoint.address_is_assigned = endpoint.overlay && endpoint.address.is_none();
         let sealed = (is_encrypted(&driver_options) == Ok(true)).then_some(network_name.as_str());
         let arrived = match endpoint.overlay {
             true => arrival(runtime.net(), id, &endpoint.network, *endpoint.address.insert(address?), sealed).await,

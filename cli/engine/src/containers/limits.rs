@@ -40,7 +40,7 @@ pub(crate) fn of_update(resources: &Resources) -> Result<Limits> {
     check(resources)?;
     // Nought is no number of processes: it takes the limit away.
     let mut limits = given(resources);
-    limits.cgroup.pids = resources.pids_limit.flatten();
+    limits.cgroup.pids = resources.pids_limit.flatten().map(|limit| if limit > 0 { limit } else { -1 });
     limits.cgroup.block_devices = block::of_request(resources)?;
     Ok(limits)
 }
@@ -108,7 +108,7 @@ mod tests {
     fn nought_is_none_but_of_processes_that_are_changed() {
         let asked = Resources { memory: Some(0), pids_limit: Some(Some(0)), ..Resources::default() };
         assert_eq!(of_request(&asked).unwrap(), Limits::default());
-        let unlimited = CgroupLimits { pids: Some(0), ..CgroupLimits::default() };
+        let unlimited = CgroupLimits { pids: Some(-1), ..CgroupLimits::default() };
         assert_eq!(of_update(&asked).unwrap(), Limits { nano_cpus: None, cgroup: unlimited });
     }
 

@@ -12,7 +12,7 @@ use skep_runtime::config::{MountType, NetworkMode, TASK_LABEL};
 use skep_runtime::state::Status;
 use skep_runtime::{ContainerSummary, Runtime};
 
-use super::inspect::{legs, mount_point};
+use super::inspect::{health_status, legs, mount_point};
 use super::status::status_text;
 use crate::docker::Named;
 use crate::docker::container::{Port, Summary, SummaryHealth, SummaryHost, SummaryNetworks};
@@ -118,7 +118,7 @@ impl<'a> Wanted<'a> {
 
     fn has(&self, container: &ContainerSummary) -> bool {
         let filters = self.filters;
-        let health = container.state.health.as_ref().map_or("none", |health| health.status.as_str());
+        let health = container.state.health.as_ref().map_or("none", |health| health_status(&container.state, health));
         let exited =
             |code: &str| container.state.status == Status::Exited && container.state.exit_code.to_string() == code;
         let is_task = container.labels.contains_key(TASK_LABEL);
@@ -228,11 +228,11 @@ fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, reque
         size_root_fs,
         state: container.state.status.as_str().to_owned(),
         status: status_text(&container.state, now),
-        host_config: SummaryHost { network_mode: network_mode(&container) },
+        host_config: SummaryHost { network_mode: network_mode(&container), annotations: container.annotations.clone() },
         network_settings: if request.brief { SummaryNetworks::default() } else { networks(&container) },
         mounts: container.mounts.iter().map(|point| mount_point(point, &runtime.volumes())).collect(),
-        health: container.state.health.map(|health| SummaryHealth {
-            status: health.status.as_str().to_owned(),
+        health: container.state.health.as_ref().map(|health| SummaryHealth {
+            status: health_status(&container.state, health).to_owned(),
             failing_streak: health.failing_streak,
         }),
         image_manifest_descriptor: None,

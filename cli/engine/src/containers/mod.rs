@@ -16,9 +16,11 @@ mod ports;
 pub mod processes;
 pub mod prune;
 pub mod remove;
+mod requested;
 pub mod stats;
 pub mod status;
 pub mod update;
+mod validate;
 
 pub use create::{Begun, CreateContainer, Unfinished};
 pub use list::ListContainers;

@@ -112,24 +112,23 @@ pub fn to_docker(spec: &MountSpec) -> Mount {
     };
     match spec.kind {
         Kind::Bind => {
-            mount.bind_options = Some(BindOptions {
-                propagation: Some(spec.propagation.clone()),
-                non_recursive: Some(spec.not_recursive),
+            let options = BindOptions {
+                propagation: filled(&spec.propagation),
+                non_recursive: spec.not_recursive.then_some(true),
                 read_only_non_recursive: spec.writable_below.then_some(true),
                 read_only_force_recursive: spec.read_only_below.then_some(true),
-                create_mountpoint: Some(spec.create_source),
+                create_mountpoint: spec.create_source.then_some(true),
                 ..BindOptions::default()
-            });
+            };
+            mount.bind_options = filled(&options);
         }
         Kind::Volume => {
-            mount.volume_options = Some(VolumeOptions {
-                no_copy: Some(spec.no_copy),
-                labels: Some(spec.volume_labels.clone()),
-                driver_config: Some(Driver {
-                    name: Some(spec.volume_driver.clone()),
-                    options: Some(spec.volume_options.clone()),
-                }),
-                subpath: Some(spec.volume_subpath.clone()),
+            let driver = Driver { name: filled(&spec.volume_driver), options: filled(&spec.volume_options) };
+            mount.volume_options = filled(&VolumeOptions {
+                no_copy: spec.no_copy.then_some(true),
+                labels: filled(&spec.volume_labels),
+                driver_config: filled(&driver),
+                subpath: filled(&spec.volume_subpath),
                 ..VolumeOptions::default()
             });
         }
@@ -143,6 +142,11 @@ pub fn to_docker(spec: &MountSpec) -> Mount {
         }
     }
     mount
+}
+
+/// `None` for the default, which Docker's client does not send.
+fn filled<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
+    (*value != T::default()).then(|| value.clone())
 }
 
 /// The mount of a request, of a container or of a service.
@@ -253,6 +257,13 @@ pub fn bind_from(text: &str, host_path: impl Fn(&str) -> String) -> Result<Mount
         create_source: kind == Kind::Bind,
         ..MountSpec::default()
     };
+    let count = |kind: &[&str]| options.split(',').filter(|option| kind.contains(option)).count();
+    if [count(&["ro", "rw"]), count(&["z", "Z"]), count(&PROPAGATIONS), count(&["nocopy"])]
+        .iter()
+        .any(|count| *count > 1)
+    {
+        return Err(invalid(&format!("invalid mode: {options}")));
+    }
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" => spec.read_only = true,

@@ -1,12 +1,12 @@
 //! The networks of a container that is to be made: `NetworkMode` and `EndpointsConfig` of the request.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use skep_runtime::config::{EndpointConfig, Link, NetworkMode};
 
 use crate::docker::create::{CreateRequest, EndpointSettings};
-use crate::docker::{Named, refuse, refuse_all};
+use crate::docker::{Named, refuse_all};
 use crate::error::{Error, Result};
 
 /// The network that is docker's default.
@@ -31,7 +31,8 @@ pub(super) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<En
     let links = links.iter().map(|text| link(text)).collect::<Result<Vec<Link>>>()?;
     if let Some(alone) = alone(mode) {
         refuse_links(&alone, &links)?;
-        if asked.names().any(|name| name != mode) {
+        // Docker ignores the endpoints of a container that shares another's network.
+        if !matches!(alone, NetworkMode::Container(_)) && asked.names().any(|name| name != mode) {
             return Err(Error::bad_argument(
                 "conflicting options: cannot attach both user-defined and non-user-defined network-modes",
             ));
@@ -41,9 +42,14 @@ pub(super) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<En
         }
         return Ok((alone, Vec::new()));
     }
+    // `inspect` shows this after the container was disconnected from its last network.
+    if asked.names().eq(["none"]) {
+        return Ok((NetworkMode::None, Vec::new()));
+    }
     let mut endpoints = Vec::new();
     let is_default = matches!(mode, "" | "default" | DEFAULT);
-    if asked.get(mode).is_none() && !is_default {
+    // As in Docker, the mode only names the network if no endpoints are listed.
+    if asked.is_empty() && !is_default {
         endpoints.push(endpoint(mode, &EndpointSettings::default())?);
     }
     for (name, settings) in asked.iter() {
@@ -135,7 +141,8 @@ pub(crate) fn endpoint(name: &str, settings: &EndpointSettings) -> Result<Endpoi
         link_local: addresses.link_local_ips.iter().flatten().map(|text| link_local(text)).collect::<Result<_>>()?,
         interface,
         sysctls,
-        mac: Some(settings.mac_address.clone()).filter(|mac| !mac.is_empty()),
+        mac: Some(settings.mac_address.clone()).filter(|mac| !mac.is_empty() && !is_generated_mac(settings)),
+        driver_options: settings.driver_opts.clone().unwrap_or_default(),
         aliases,
         links: settings.links.iter().flatten().map(|text| link(text)).collect::<Result<_>>()?,
         gateway_priority: settings.gw_priority.unwrap_or(0),
@@ -143,16 +150,24 @@ pub(crate) fn endpoint(name: &str, settings: &EndpointSettings) -> Result<Endpoi
     })
 }
 
+/// Whether the settings were copied from `inspect`, with a MAC address that was derived from the IP address. Kept, it would collide
+/// with the next container that gets that address.
+fn is_generated_mac(settings: &EndpointSettings) -> bool {
+    settings.ip_address.parse::<Ipv4Addr>().is_ok_and(|address| {
+        let [a, b, c, d] = address.octets();
+        settings.mac_address.eq_ignore_ascii_case(&format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}"))
+    })
+}
+
 /// What a container's interface on a network is to be called, and its kernel parameters.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`] for any other option.
+/// [`crate::ErrorKind::BadArgument`]. Other options are ignored, as Docker's drivers do.
 pub(crate) fn interface_options(
     mut options: BTreeMap<String, String>,
 ) -> Result<(Option<String>, BTreeMap<String, String>)> {
     let interface = options.remove(INTERFACE_OPTION).filter(|name| !name.is_empty());
     let sysctls = options.remove(SYSCTLS_OPTION).filter(|text| !text.is_empty());
-    refuse("DriverOpts", &options)?;
     Ok((interface, sysctls.as_deref().map_or_else(|| Ok(BTreeMap::new()), interface_sysctls)?))
 }
 
@@ -169,8 +184,8 @@ fn interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
     let read = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
         let parts: Vec<&str> = name.split('.').collect();
-        let is_known = matches!(parts[..], ["net", "ipv4" | "ipv6" | "mpls", _, "IFNAME", _]);
-        is_known.then(|| (name.to_owned(), value.to_owned()))
+        let is_known = matches!(parts[..], ["net", "ipv4" | "ipv6" | "mpls", _, "IFNAME" | "ifname", _]);
+        is_known.then(|| (name.replace(".ifname.", ".IFNAME."), value.to_owned()))
     };
     let refused = |setting: &str| {
         Error::bad_argument(format!(
@@ -182,6 +197,9 @@ fn interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
 
 /// The options that an endpoint was asked for with, as `inspect` shows them.
 pub(super) fn driver_options(asked: &EndpointConfig) -> Option<BTreeMap<String, String>> {
+    if !asked.driver_options.is_empty() {
+        return Some(asked.driver_options.clone());
+    }
     let sysctls: Vec<String> = asked.sysctls.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let options =
         [(INTERFACE_OPTION, asked.interface.clone().unwrap_or_default()), (SYSCTLS_OPTION, sysctls.join(","))];
@@ -270,7 +288,6 @@ mod tests {
             ("bridge", r#"{"bridge":{"IPAMConfig":{"IPv4Address":"1.2.3.4"}}}"#, "on user defined networks only"),
             ("app", r#"{"app":{"IPAMConfig":{"IPv6Address":"10.0.0.1"}}}"#, "invalid IPv6 address: 10.0.0.1"),
             ("app", r#"{"app":{"Links":["x:y:z"]}}"#, "bad format for links: x:y:z"),
-            ("app", r#"{"app":{"DriverOpts":{"x":"y"}}}"#, "DriverOpts is not supported"),
             (
                 "app",
                 r#"{"app":{"DriverOpts":{"com.docker.network.endpoint.sysctls":"net.ipv4.conf.eth0.forwarding=1"}}}"#,

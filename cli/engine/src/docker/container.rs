@@ -183,6 +183,8 @@ pub struct Port {
 #[serde(rename_all = "PascalCase", default)]
 pub struct SummaryHost {
     pub network_mode: String,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// Its networks, in a list.

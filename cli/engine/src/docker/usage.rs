@@ -9,6 +9,9 @@ use super::{container, image, volume};
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiskUsage {
     pub layers_size: i64,
+    /// The part of that which belongs to images that containers use.
+    #[serde(skip)]
+    pub used_layers_size: i64,
     pub images: Vec<image::Summary>,
     pub containers: Vec<container::Summary>,
     pub volumes: Vec<volume::Volume>,

@@ -10,6 +10,7 @@ mod bases;
 mod cache;
 mod logins;
 mod steps;
+mod version;
 mod wanted;
 
 use std::collections::BTreeSet;
@@ -21,13 +22,14 @@ use std::process::{Command, ExitStatus, Stdio};
 
 use serde::{Deserialize, Serialize};
 use skep_common::files::{FileLock, make_directory};
-use skep_image::{CredentialFiles, ImageId, NoProgress, Reference, SavedImage};
+use skep_image::{CredentialFiles, Environment, ImageId, NoProgress, PullError, Reference, Registries, SavedImage};
 use skep_runtime::kernel::remove_with_mounts;
 use skep_runtime::{Roots, Runtime};
 
 use self::cache::Cache;
 use self::logins::Logins;
 use self::steps::Steps;
+use self::version::Version;
 use super::compressed::uncompressed;
 use super::{LoadImages, PlatformChoice};
 use crate::ErrorKind;
@@ -227,9 +229,11 @@ impl Place {
             let link = directory.join(entry.file_name());
             std::os::unix::fs::symlink(entry.path(), &link).map_err(Error::file("create link", &link))?;
         }
+        let registries = Registries::for_environment(&Environment::default()).map_err(PullError::Registries)?;
         // The last one counts.
         let path = directory.join("zz-skep.conf");
-        fs::write(&path, SHORT_NAMES).map_err(Error::file("write", &path))
+        fs::write(&path, format!("{SHORT_NAMES}{}", registries.docker_settings_as_conf()))
+            .map_err(Error::file("write", &path))
     }
 
     /// Unpacks what is built; returns the request with the places where it is. Nothing else of this machine is in reach of it.
@@ -289,7 +293,7 @@ impl Place {
     fn build(&self, request: &BuildImage, streams: BuildStreams) -> Result<String> {
         let id = self.directory.join("id");
         let mut command = self.buildah();
-        command.args(arguments(request)?).arg("--iidfile").arg(&id);
+        command.args(arguments(request, Version::installed()?)?).arg("--iidfile").arg(&id);
         if let Some(program) = &request.runtime {
             command.args(self.steps.made_by(program, &self.directory)?);
         }
@@ -328,17 +332,18 @@ fn remove(directory: &Path) {
     }
 }
 
-fn arguments(request: &BuildImage) -> Result<Vec<String>> {
+fn arguments(request: &BuildImage, version: Version) -> Result<Vec<String>> {
     // Docker's format, as OCI's has no health checks.
-    let mut arguments: Vec<String> = ["build", "--format=docker", "--force-rm"].map(str::to_owned).into();
+    // `bud` is the command's name before buildah 1.23, and an alias since.
+    let mut arguments: Vec<String> = ["bud", "--format=docker", "--force-rm"].map(str::to_owned).into();
     // With a layer for each step, buildah gives labels to the last stage, whatever the target is.
     let goes_astray = ["label", "target"].iter().all(|name| request.values(name).next().is_some());
     arguments.push(format!("--layers={}", !request.squash && !goes_astray));
     if request.no_cache {
         arguments.push("--no-cache".to_owned());
     }
-    // Where none is wanted, what is here already is good enough.
-    arguments.push(format!("--pull={}", if request.pull { "always" } else { "false" }));
+    arguments.push(version.pull_flag(request.pull).to_owned());
+    arguments.extend(version.docker_compatibility().iter().map(|flag| (*flag).to_owned()));
     if request.quiet {
         arguments.push("--quiet".to_owned());
     }
@@ -420,8 +425,8 @@ mod tests {
     #[test]
     fn only_what_docker_has_is_handed_on() {
         let with = |name: &str| BuildImage { options: vec![(name.into(), "a b".into())], ..BuildImage::default() };
-        let words = arguments(&with("label")).unwrap();
+        let words = arguments(&with("label"), Version(1, 28)).unwrap();
         assert_eq!(words.last().unwrap(), "--label=a b");
-        assert!(arguments(&with("volume")).unwrap_err().to_string().contains("--volume"));
+        assert!(arguments(&with("volume"), Version(1, 28)).unwrap_err().to_string().contains("--volume"));
     }
 }

@@ -106,7 +106,8 @@ impl Wanted {
             (_, _, Some(pattern)) => pattern.is_match(&repository),
             _ => true,
         };
-        let matches = |pattern: &Regex| pattern.is_match(&repository) || pattern.is_match(&whole);
+        let forms = [repository, whole, name.name(), name.to_string()];
+        let matches = |pattern: &Regex| forms.iter().any(|form| pattern.is_match(form));
         is_named && (self.patterns.is_empty() || self.patterns.iter().any(matches))
     }
 
@@ -245,6 +246,7 @@ mod tests {
             ("", "", Some(format!("a/box:1 box:1 box:2 {} {}", pinned("a/box"), pinned("box")))),
             ("", "a/*", Some(format!("a/box:1 {}", pinned("a/box")))),
             ("", "box:1", Some(format!("box:1 {}", pinned("box")))),
+            ("", "docker.io/library/box:1", Some(format!("box:1 {}", pinned("box")))),
             ("box", "", Some(format!("box:1 box:2 {}", pinned("box")))),
             ("box:2", "", Some(format!("box:2 {}", pinned("box")))),
             (&pinned("box"), "", Some(pinned("box"))),

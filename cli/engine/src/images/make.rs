@@ -112,6 +112,9 @@ impl Engine {
         check_name(request.reference.as_ref())?;
         let mut changed = Changed::default();
         changed.apply(&request.changes)?;
+        if let Some(platform) = request.platform.0.as_ref().filter(|platform| platform.os != "linux") {
+            return Err(Error::bad_argument(format!("operating system is not supported: {}", platform.os)));
+        }
         let mut draft = Draft::new(runtime.images(), None)?;
         draft.add_layer(without_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
         // What this processor can do says nothing of what the files need.

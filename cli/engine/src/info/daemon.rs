@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::VERSION;
+use crate::DOCKER_VERSION;
 use crate::advertised::Told;
 use crate::blocking::aside;
 use crate::docker::info::{Component, Info, Named, Version};
@@ -48,9 +48,10 @@ pub fn daemon_version(oldest: &str, newest: &str) -> Version {
         ("Os", version.os.clone()),
     ];
     let details = details.into_iter().map(|(name, value)| (text(name), value)).collect();
+    let engine = Component { name: text("Engine"), version: text(DOCKER_VERSION), details: Some(details) };
     Version {
         platform: Some(Named { name: text("skep") }),
-        components: Some(vec![Component { name: text("Engine"), version: text(VERSION), details: Some(details) }]),
+        components: Some([engine].into_iter().chain(version.components.clone().into_iter().flatten()).collect()),
         api_version: text(newest),
         min_api_version: Some(text(oldest)),
         git_commit: Some(String::new()),

@@ -107,7 +107,6 @@ impl Engine {
         }
         match runtime.disconnect_network(&record.id, network) {
             Ok(left) => Ok(leases::of_endpoints(&record, &[left])),
-            Err(skep_runtime::Error::NotConnected { .. }) if request.force => Ok(Vec::new()),
             Err(error) => Err(error.into()),
         }
     }

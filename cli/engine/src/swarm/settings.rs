@@ -59,9 +59,13 @@ impl Swarm {
         check(asked)?;
         let present = self.cluster().await?.spec.unwrap_or_default();
         let rotate_root = next_root(&asked.ca_config, present.force_rotate);
+        let keeps_lock = present.autolock && rotations.unlock_key;
+        let mut spec = spec(present, asked)?;
+        // docker-py rotates the key with an empty spec. A request for a new key never unlocks the swarm.
+        spec.autolock |= keeps_lock;
         let request = UpdateClusterRequest {
             version,
-            spec: Some(spec(present, asked)?),
+            spec: Some(spec),
             rotate_worker_token: rotations.worker_token,
             rotate_manager_token: rotations.manager_token,
             rotate_unlock_key: rotations.unlock_key,

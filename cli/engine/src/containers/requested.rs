@@ -1,0 +1,114 @@
+//! Stores a container's `Config` and `HostConfig` as they were requested, and shows them so.
+//!
+//! Terraform and Ansible compare `inspect` with their request, and Watchtower creates a container from it. So only what Docker
+//! resolves may differ: the image's settings, defaults, IDs of other containers, and what `update` has changed. Tasks, and containers
+//! of 0.1.0, have no stored request; they show what [`super::inspect`] derives from the runtime's record.
+
+use skep_common::mount_point::{same_place, target};
+use skep_image::ImageConfig;
+use skep_runtime::config::{ContainerRecord, HealthCheck};
+
+use super::config::health_check;
+use super::inspect::set;
+use super::mounts::bind;
+use crate::docker::container::{Container, MountPoint};
+use crate::docker::create::{Config, CreateRequest, HealthConfig, HostConfig, Resources};
+
+/// The request to store, with the image's settings merged into its `Config`.
+pub(super) fn to_store(request: &CreateRequest, image: &ImageConfig) -> Option<serde_json::Value> {
+    let mut config = request.config.clone();
+    let name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
+    let own = config.env.take().unwrap_or_default();
+    let inherited = image.env.iter().filter(|variable| own.iter().all(|other| name(other) != name(variable)));
+    config.env = Some(own.iter().chain(inherited).cloned().collect());
+    if config.working_dir.is_empty() {
+        config.working_dir.clone_from(&image.working_dir);
+    } else if let Some(clean) = target(&config.working_dir) {
+        config.working_dir = clean;
+    }
+    config.stop_signal = config.stop_signal.filter(|signal| !signal.is_empty()).or(image.stop_signal.clone());
+    config.healthcheck = merged_health(config.healthcheck.as_ref().map(health_check), image.healthcheck.clone());
+    let volumes = config.volumes.iter().flat_map(|volumes| volumes.names()).map(str::to_owned);
+    let volumes: Vec<String> = volumes.chain(image.volumes.iter().cloned()).collect();
+    config.volumes = (!volumes.is_empty()).then(|| set(&volumes));
+    serde_json::to_value(CreateRequest { config, host_config: request.host_config.clone(), ..CreateRequest::default() })
+        .ok()
+}
+
+fn merged_health(own: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthConfig> {
+    own.as_ref().or(image.as_ref())?;
+    let (own, image) = (own.unwrap_or_default(), image.unwrap_or_default());
+    let pick = |field: fn(&HealthCheck) -> i64| [&own, &image].map(field).into_iter().find(|value| *value != 0);
+    Some(HealthConfig {
+        test: [&own.test, &image.test].into_iter().find(|test| !test.is_empty()).cloned(),
+        interval: pick(|check| check.interval_ns),
+        timeout: pick(|check| check.timeout_ns),
+        start_period: pick(|check| check.start_period_ns),
+        start_interval: pick(|check| check.start_interval_ns),
+        retries: pick(|check| check.retries),
+    })
+}
+
+/// Replaces the derived settings of `container` by the requested ones.
+pub(super) fn show(mut container: Container, record: &ContainerRecord) -> Container {
+    let Some(Ok(request)) = record.config.request.clone().map(serde_json::from_value::<CreateRequest>) else {
+        return container;
+    };
+    let (derived, host) = (container.config, request.host_config.unwrap_or_default());
+    container.config = Config {
+        hostname: derived.hostname,
+        user: derived.user,
+        exposed_ports: derived.exposed_ports.filter(|ports| !ports.is_empty()),
+        cmd: derived.cmd,
+        entrypoint: derived.entrypoint,
+        labels: derived.labels,
+        ..request.config
+    };
+    // Docker lists only the tmpfs mounts of `Mounts`.
+    let is_tmpfs =
+        |mount: &MountPoint| host.tmpfs.iter().flat_map(|all| all.names()).any(|it| same_place(it, &mount.destination));
+    container.mounts.retain(|mount| !is_tmpfs(mount));
+    container.mounts.iter_mut().for_each(|mount| mount.mode = mode(mount, &host));
+    container.host_config = host_config(container.host_config, host);
+    container
+}
+
+/// The options of `Binds` as they were written. Docker shows `z` for a volume without options, unless the image or `Volumes` asked for it.
+fn mode(mount: &MountPoint, host: &HostConfig) -> String {
+    let is_here = |target: &str| same_place(target, &mount.destination);
+    let default = if mount.kind == "volume" { "z" } else { "" };
+    match host.binds.iter().flatten().flatten().find(|text| bind(text).is_ok_and(|spec| is_here(&spec.target))) {
+        Some(text) => text.split(':').nth(2).unwrap_or(default),
+        None if host.mounts.iter().flatten().any(|other| is_here(&other.target)) => default,
+        None => "",
+    }
+    .to_owned()
+}
+
+fn host_config(derived: HostConfig, requested: HostConfig) -> HostConfig {
+    let keeps_mode =
+        !matches!(requested.network_mode.as_str(), "" | "default") && !requested.network_mode.starts_with("container:");
+    let default_mode =
+        if derived.network_mode.starts_with("container:") { derived.network_mode.clone() } else { "bridge".to_owned() };
+    let resources = Resources {
+        cgroup_parent: Some(requested.resources.cgroup_parent.unwrap_or_default()),
+        devices: requested.resources.devices.or(derived.resources.devices.clone()),
+        ..derived.resources
+    };
+    HostConfig {
+        network_mode: if keeps_mode { requested.network_mode } else { default_mode },
+        binds: Some(requested.binds.flatten()),
+        mounts: requested.mounts.filter(|mounts| !mounts.is_empty()),
+        tmpfs: requested.tmpfs.filter(|tmpfs| tmpfs.names().next().is_some()),
+        port_bindings: Some(requested.port_bindings.unwrap_or_default()),
+        security_opt: Some(requested.security_opt.flatten()),
+        container_id_file: Some(requested.container_id_file.unwrap_or_default()),
+        volume_driver: Some(requested.volume_driver.unwrap_or_default()),
+        userns_mode: Some(requested.userns_mode.unwrap_or_default()),
+        isolation: Some(requested.isolation.unwrap_or_default()),
+        console_size: Some(requested.console_size.unwrap_or_default()),
+        runtime: requested.runtime.filter(|runtime| !runtime.is_empty()).or(derived.runtime),
+        resources,
+        ..derived
+    }
+}

@@ -1,0 +1,61 @@
+//! Flags that differ between versions of buildah, from 1.22 (CentOS 8) on.
+
+use std::process::{Command, Stdio};
+
+use super::{BUILDAH, succeeded};
+use crate::ErrorKind;
+use crate::error::{Error, Result};
+
+/// Major and minor version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Version(pub(super) u32, pub(super) u32);
+
+impl Version {
+    pub(super) fn installed() -> Result<Self> {
+        let output = Command::new(BUILDAH).arg("--version").stdin(Stdio::null()).output();
+        let text =
+            output.as_ref().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+        succeeded("version check", output.map(|output| output.status))?;
+        let unknown = || format!("cannot find the version in the output of `buildah --version`: {text:?}");
+        Self::parse(&text).ok_or_else(|| Error::new(ErrorKind::NotSupported, unknown()))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let mut numbers =
+            text.split_once("version ")?.1.split(['.', ' ', '-']).map(|number| number.trim().parse().ok());
+        Some(Self(numbers.next()??, numbers.next()??))
+    }
+
+    /// Pulls base images `always`, or only if they are missing. Since 1.35, `--pull=false` means never.
+    pub(super) fn pull_flag(self, always: bool) -> &'static str {
+        match always {
+            true if self >= Self(1, 24) => "--pull=always",
+            true => "--pull-always",
+            false if self >= Self(1, 35) => "--pull=missing",
+            false => "--pull=false",
+        }
+    }
+
+    /// Makes images and steps like Docker's: no label of buildah's, and Docker's default capabilities.
+    pub(super) fn docker_compatibility(self) -> &'static [&'static str] {
+        const FLAGS: [&str; 2] =
+            ["--cap-add=CAP_AUDIT_WRITE,CAP_MKNOD,CAP_NET_RAW,CAP_SYS_CHROOT", "--identity-label=false"];
+        if self >= Self(1, 25) { &FLAGS } else { &FLAGS[..1] }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_version_gets_flags_that_it_knows() {
+        assert_eq!(Version::parse("buildah version 1.22.3 (image-spec 1.0.1-dev)"), Some(Version(1, 22)));
+        assert_eq!(Version::parse("usage"), None);
+        let flags = |minor| [false, true].map(|always| Version(1, minor).pull_flag(always));
+        assert_eq!(flags(22), ["--pull=false", "--pull-always"]);
+        assert_eq!(flags(28), ["--pull=false", "--pull=always"]);
+        assert_eq!(flags(43), ["--pull=missing", "--pull=always"]);
+        assert!(!Version(1, 22).docker_compatibility().contains(&"--identity-label=false"));
+    }
+}

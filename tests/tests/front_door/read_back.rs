@@ -1,0 +1,185 @@
+//! What a client requests of a container is what `inspect` shows, and a container can be created again from that.
+
+use proptest::prelude::*;
+use proptest::sample::subsequence;
+use proptest::test_runner::{Config, TestRunner};
+use serde_json::{Value, json};
+use skep_tests::Lab;
+use skep_tests::api::Api;
+use skep_tests::http::Connection;
+
+fn call(api: &Api, method: &str, path: &str, body: &Value) -> (u16, Value) {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let answer = Connection::open(&api.socket).unwrap().ask(method, &format!("/v1.44{path}"), &body).unwrap();
+    (answer.status, serde_json::from_slice(&answer.body).unwrap_or_default())
+}
+
+fn inspect(api: &Api, id: &str) -> Value {
+    call(api, "GET", &format!("/containers/{id}/json"), &Value::Null).1
+}
+
+fn create(api: &Api, request: &Value) -> String {
+    let (status, created) = call(api, "POST", "/containers/create", request);
+    assert_eq!(status, 201, "{created} for {request}");
+    created["Id"].as_str().unwrap().to_owned()
+}
+
+/// As Watchtower and Portainer do.
+fn recreate(api: &Api, shown: &Value) -> String {
+    let mut request = shown["Config"].clone();
+    request["HostConfig"] = shown["HostConfig"].clone();
+    request["NetworkingConfig"] = json!({"EndpointsConfig": shown["NetworkSettings"]["Networks"]});
+    create(api, &request)
+}
+
+/// Settings that can be combined freely, by their JSON pointers.
+fn settings() -> Vec<(&'static str, Value)> {
+    vec![
+        ("/Healthcheck", json!({"Test": ["CMD", "true"], "Retries": 2})),
+        ("/StopSignal", json!("QUIT")),
+        ("/StopTimeout", json!(3)),
+        ("/Volumes", json!({"/anonymous": {}})),
+        ("/Labels", json!({"a": ""})),
+        ("/HostConfig/Binds", json!(["read-back:/v:rw", "/usr:/u/:ro,rslave", "other:/w:nocopy,ro"])),
+        (
+            "/HostConfig/Mounts",
+            json!([
+                {"Type": "volume", "Source": "read-back", "Target": "/m"},
+                {"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 4096}},
+                {"Type": "bind", "Source": "/etc", "Target": "/e", "ReadOnly": true},
+            ]),
+        ),
+        ("/HostConfig/Tmpfs", json!({"/scratch": "rw,size=1m"})),
+        ("/HostConfig/SecurityOpt", json!(["no-new-privileges:true", "writable-cgroups"])),
+        ("/HostConfig/NetworkMode", json!("bridge")),
+        ("/HostConfig/PortBindings", json!({"80/tcp": [{"HostIp": "", "HostPort": "8000-8010"}]})),
+        ("/HostConfig/PublishAllPorts", json!(true)),
+        ("/HostConfig/CapAdd", json!(["net_admin", "CAP_SYS_TIME"])),
+        ("/HostConfig/CgroupParent", json!("")),
+        ("/HostConfig/Dns", json!(["10.0.0.1"])),
+        ("/HostConfig/ExtraHosts", json!(["a:10.0.0.2"])),
+        ("/HostConfig/Runtime", json!("runc")),
+        ("/HostConfig/Isolation", json!("default")),
+        ("/HostConfig/Memory", json!(67_108_864)),
+        ("/HostConfig/RestartPolicy", json!({"Name": "on-failure", "MaximumRetryCount": 2})),
+        ("/HostConfig/Ulimits", json!([{"Name": "nofile", "Soft": 100, "Hard": 200}])),
+        ("/HostConfig/LogConfig", json!({"Type": "json-file", "Config": {"max-size": "1m"}})),
+    ]
+}
+
+#[test]
+fn create_inspect_and_create_again_change_nothing() {
+    let lab = Lab::new(1).unwrap();
+    let api = Api::serve(lab.node(1), "read-back").unwrap();
+    api.docker(&["pull", "busybox"]).ok();
+    let mut runner = TestRunner::new(Config { cases: 40, failure_persistence: None, ..Config::default() });
+    let check = |chosen: Vec<(&str, Value)>| {
+        let mut request = json!({"Image": "busybox", "Env": ["Unset", "A=1"], "HostConfig": {}});
+        for (pointer, value) in &chosen {
+            let (parent, key) = pointer.rsplit_once('/').unwrap();
+            request.pointer_mut(parent).unwrap()[key] = value.clone();
+        }
+        let first = inspect(&api, &create(&api, &request));
+        for (pointer, value) in &chosen {
+            prop_assert_eq!(first.pointer(pointer).or(first["Config"].pointer(pointer)), Some(value), "{}", pointer);
+        }
+        prop_assert_eq!(&first["Config"]["Env"][0], "Unset");
+        let second = inspect(&api, &recreate(&api, &first));
+        prop_assert_eq!([&first["Config"], &first["HostConfig"]], [&second["Config"], &second["HostConfig"]]);
+        Ok(())
+    };
+    runner.run(&subsequence(settings(), 0..=settings().len()), check).unwrap();
+}
+
+#[test]
+fn a_copy_runs_beside_its_original_in_every_network_mode() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let api = Api::serve(node, "copies").unwrap();
+    skep_tests::swarm::init(node);
+    let id = node.skep(&["network", "create", "local"]).ok();
+    node.skep(&["network", "create", "-d", "overlay", "--attachable", "over"]).ok();
+    let run =
+        |network: &str| node.skep(&["run", "-d", "--init", "--network", network, "busybox", "sleep", "1000"]).ok();
+    let modes = ["bridge", "host", "none", "local", &id, "over", &format!("container:{}", run("local"))];
+    let mut originals: Vec<String> = modes.iter().map(|mode| run(mode)).collect();
+    let moved = run("bridge");
+    node.skep(&["network", "disconnect", "bridge", &moved]).ok();
+    node.skep(&["network", "connect", "local", &moved]).ok();
+    assert_eq!(inspect(&api, &moved)["HostConfig"]["NetworkMode"], "bridge");
+    originals.push(moved);
+    for original in originals {
+        let shown = inspect(&api, &original);
+        let copy = recreate(&api, &shown);
+        node.skep(&["start", &copy]).ok();
+        let networks = |shown: &Value| {
+            shown["NetworkSettings"]["Networks"].as_object().unwrap().keys().cloned().collect::<Vec<_>>()
+        };
+        assert_eq!(networks(&inspect(&api, &copy)), networks(&shown));
+    }
+}
+
+#[test]
+fn requests_are_validated_where_docker_validates_them() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let api = Api::serve(node, "validation").unwrap();
+    api.docker(&["pull", "busybox"]).ok();
+    for (host, words) in [
+        (json!({"IpcMode": "invalid"}), "invalid IPC mode"),
+        (json!({"PidMode": "invalid"}), "invalid PID mode"),
+        (json!({"UTSMode": "invalid"}), "invalid UTS mode"),
+        (json!({"PidMode": "container:absent"}), "No such container"),
+        (json!({"CpuShares": -1}), "invalid CPU shares"),
+        (json!({"Annotations": {"": "a"}}), "invalid Annotations"),
+        (json!({"Binds": ["aa:/x:ro,rw"]}), "invalid mode"),
+        (json!({"Binds": ["/:/host:rprivate"]}), "rslave"),
+    ] {
+        let (status, error) =
+            call(&api, "POST", "/containers/create", &json!({"Image": "busybox", "HostConfig": host}));
+        assert!(status == 400 && error["message"].as_str().unwrap().contains(words), "{host}: {status} {error}");
+    }
+    assert_eq!(
+        call(&api, "POST", "/containers/create", &json!({"Image": "busybox", "Healthcheck": {"Retries": -1}})).0,
+        400
+    );
+
+    // A network has to exist only at the start, and until then the endpoint can be changed.
+    api.docker(&["create", "--name", "early", "--network", "late", "--pids-limit", "32", "busybox", "sleep", "1000"])
+        .ok();
+    api.docker(&["start", "early"]).fails_saying(1, &["late"]);
+    api.docker(&["network", "create", "late"]).ok();
+    api.docker(&["network", "connect", "--alias", "alias", "--driver-opt", "foo=bar", "late", "early"]).ok();
+    api.docker(&["start", "early"]).ok();
+    let endpoint = &inspect(&api, "early")["NetworkSettings"]["Networks"]["late"];
+    assert_eq!([&endpoint["Aliases"][0], &endpoint["DriverOpts"]["foo"]], ["alias", "bar"]);
+    api.docker(&["network", "connect", "late", "early"]).fails_saying(1, &["already exists"]);
+    api.docker(&["network", "disconnect", "--force", "bridge", "early"]).fails_saying(1, &["not connected"]);
+
+    assert_eq!(call(&api, "POST", "/containers/early/update", &json!({"PidsLimit": 0})).0, 200);
+    assert_eq!(inspect(&api, "early")["HostConfig"]["PidsLimit"], 0);
+    assert_eq!(
+        node.skep(&["exec", "early", "sh", "-c", "cd /sys/fs/cgroup; cat pids.max 2>/dev/null || cat pids/pids.max"])
+            .ok(),
+        "max"
+    );
+}
+
+#[test]
+fn bad_requests_about_a_running_container_get_dockers_status() {
+    let lab = Lab::new(1).unwrap();
+    let api = Api::serve(lab.node(1), "statuses").unwrap();
+    api.docker(&["pull", "busybox"]).ok();
+    let id = create(&api, &json!({"Image": "busybox", "Cmd": ["sleep", "1000"], "HostConfig": {"AutoRemove": true}}));
+    assert_eq!(call(&api, "POST", &format!("/containers/{id}/start"), &Value::Null).0, 204);
+    for (method, path, body, status, message) in [
+        ("GET", "archive?path=/bin/busybox/", Value::Null, 400, "not a directory"),
+        ("PUT", "archive?path=/bin/busybox", Value::Null, 400, "not a directory"),
+        ("PUT", "archive?path=/missing", Value::Null, 404, "Could not find the file /missing"),
+        ("POST", "exec", json!({"Cmd": ["id"], "User": "missing"}), 400, "unable to find user missing"),
+        ("POST", "update", json!({"RestartPolicy": {"Name": "always"}}), 409, "AutoRemove is enabled"),
+    ] {
+        let (actual, answer) = call(&api, method, &format!("/containers/{id}/{path}"), &body);
+        assert!(actual == status && answer.to_string().contains(message), "{method} {path}: {actual} {answer}");
+    }
+}
