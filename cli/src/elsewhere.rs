@@ -57,7 +57,7 @@ fn other_sockets(run_root: &Path) -> Vec<PathBuf> {
 /// Whether docker has no such command, or one that touches no machine.
 fn is_skeps_own(command: &Command) -> bool {
     match command {
-        Command::Compose(args) => matches!(args.command, compose::Command::Config(_)),
+        Command::Compose(args) => matches!(args.command, compose::Command::Config(_) | compose::Command::Version(_)),
         Command::Agent(_)
         | Command::Api(_)
         | Command::Completion(_)

@@ -136,14 +136,19 @@ export function isAlive(task) {
 }
 
 export function isRunning(task) {
-  return task.state === "running" && task.desired === "running";
+  return task.state === "running" && task.desired === "running" && !isLost(task);
+}
+
+/** Its node is down, so its state is only the last one that was reported. */
+export function isLost(task) {
+  return isAlive(task) && swarm.nodes.get(task.node)?.state === "down";
 }
 
 const TONES = { running: "good", complete: "idle", shutdown: "idle", remove: "idle", pending: "warn" };
 
 /** How a task's state is meant. */
 export function toneOf(task) {
-  if (task.health === "unhealthy") return "bad";
+  if (task.health === "unhealthy" || isLost(task)) return "bad";
   return TONES[task.state] ?? (ENDED.has(task.state) ? "bad" : "busy");
 }
 

@@ -1,6 +1,6 @@
 // The whole swarm at a glance: how it stands, what changes, what is wrong, and which tasks run where.
 import { attribute, h, keyed, show, text } from "./dom.js";
-import { isAlive, isRunning, nodeName, standing, swarm, toneOf, total } from "./feed.js";
+import { isAlive, isLost, isRunning, nodeName, standing, swarm, toneOf, total } from "./feed.js";
 import { eventList } from "./lists.js";
 import { bar, mark, set, squares } from "./parts.js";
 import { many, memory, number, processors } from "./words.js";
@@ -62,7 +62,11 @@ export function overview() {
     const nodes = [...swarm.nodes.values()].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
     const tasks = [...swarm.tasks.values()].filter(isAlive);
     const isWell = (service) => ["good", "idle"].includes(stands.get(service).tone);
-    stats.tasks.count(tasks.filter(isRunning).length, tasks.filter((task) => task.desired === "running").length);
+    const sumOf = (count) => [...stands.values()].reduce((sum, stand) => sum + count(stand), 0);
+    stats.tasks.count(
+      sumOf((stand) => stand.running),
+      sumOf((stand) => (stand.isJob ? stand.running : stand.wanted)),
+    );
     stats.services.count(services.filter(isWell).length, services.length);
     stats.nodes.count(nodes.filter((node) => node.state === "ready").length, nodes.length);
 
@@ -80,7 +84,7 @@ export function overview() {
     );
     show(calm, !lines.length && services.length > 0);
     show(begin, !services.length);
-    const found = Map.groupBy(tasks, ({ state }) => state);
+    const found = Map.groupBy(tasks, (task) => (isLost(task) ? "lost" : task.state));
     const counted = [...found].sort(([, a], [, b]) => b.length - a.length);
     keyed(
       states,

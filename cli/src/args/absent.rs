@@ -46,7 +46,7 @@ pub(super) fn flag(path: &str, name: &str) -> Option<&'static str> {
 fn of_run(name: &str) -> Option<&'static str> {
     Some(match name {
         "--cpu-count" | "--cpu-percent" | "--io-maxbandwidth" | "--io-maxiops" => "it is for containers of Windows",
-        "--use-api-socket" => "skep api makes such a socket, and --volume gives it to a container",
+        "--use-api-socket" => "use --volume /var/run/docker.sock:/var/run/docker.sock",
         _ => return None,
     })
 }
@@ -65,7 +65,6 @@ pub(super) fn command(path: &str) -> Option<&'static str> {
         "buildx" => "skep keeps no builders: skep build hands the work to buildah, or to the BuildKit at BUILDKIT_HOST",
         "scout" => "skep does not look for weaknesses in images: trivy and grype do",
         "volume update" => CLUSTER_VOLUMES,
-        "system dial-stdio" => "there is no daemon to speak to",
         _ => return None,
     })
 }

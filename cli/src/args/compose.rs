@@ -84,6 +84,20 @@ pub(crate) enum Command {
     Top(Services),
     /// Create and start containers
     Up(Box<Up>),
+    /// Show the version of Docker Compose that skep follows
+    Version(Version),
+}
+
+/// `compose version`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Version {
+    /// Format the output. Values: [pretty | json]
+    #[arg(short, long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"], hide_possible_values = true)]
+    pub format: String,
+    /// Show only the version number
+    #[arg(long)]
+    pub short: bool,
 }
 
 /// `compose build`

@@ -17,10 +17,13 @@ pub(crate) enum Command {
     Check(Check),
     /// Show disk usage
     Df(Df),
+    /// Connect the standard streams to the Engine API (for docker -H ssh://HOST)
+    #[command(override_usage = "[OPTIONS]")]
+    DialStdio,
     /// Get real time events from this machine and its swarm
     Events(Events),
     /// Stop all containers until the next boot (for init systems)
-    #[command(hide = true)]
+    #[command(override_usage = "[OPTIONS]")]
     Halt,
     /// Display system-wide information
     Info(Info),
@@ -199,6 +202,9 @@ pub(crate) struct Api {
     /// Where to listen: unix://PATH or tcp://ADDRESS:PORT
     #[arg(long, value_name = "list", value_parser = listen::address)]
     pub listen: Vec<listen::Address>,
+    /// Serve the listening socket on the standard input. Running containers rely on this flag after an upgrade
+    #[arg(long, hide = true)]
+    pub listen_stdin: bool,
     /// Mode of the unix sockets
     #[arg(long, value_name = "string", default_value = "0660", value_parser = listen::mode)]
     pub mode: u32,
@@ -238,7 +244,7 @@ pub(crate) struct Dashboard {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Ui {
-    /// Let keys change things, each after a question
+    /// Allow shells in containers, and changes after a confirmation
     #[arg(long)]
     pub allow_changes: bool,
     /// Show this machine's containers, also on a manager of a swarm

@@ -9,6 +9,7 @@ use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
+use skep_common::suggest::closest;
 
 use super::oci::Oci;
 use super::update::Update;
@@ -212,6 +213,13 @@ fn refusal(tree: &Command, words: &[OsString], error: &clap::Error) -> Refusal {
         }
         _ => {}
     }
+    // As in Docker, -h asks for help unless the command uses it for something else.
+    if error.kind() == ErrorKind::UnknownArgument && context(error, ContextKind::InvalidArg) == "-h" {
+        let words: Vec<&str> = path.split(' ').chain(["--help"]).collect();
+        if let Err(help) = tree.clone().try_get_matches_from(words) {
+            return Refusal { message: help.render().to_string(), asked_for: true, code: 0 };
+        }
+    }
     let unknown = format!("{path} {}", context(error, ContextKind::InvalidSubcommand));
     if let Some(reason) = unknown.strip_prefix("skep ").and_then(absent::command) {
         return Refusal { message: format!("skep: there is no {unknown}: {reason}\n"), asked_for: false, code: 1 };
@@ -226,7 +234,35 @@ fn refusal(tree: &Command, words: &[OsString], error: &clap::Error) -> Refusal {
         }
         _ => wording(command, &path, error),
     };
-    Refusal { message: format!("{said}\n\n{help}\n"), asked_for: false, code }
+    let hint = suggestion(tree, command, &path, error).map(|hint| format!("\n{hint}")).unwrap_or_default();
+    Refusal { message: format!("{said}{hint}\n\n{help}\n"), asked_for: false, code }
+}
+
+/// What the user may have meant by an unknown command or flag.
+fn suggestion(tree: &Command, command: &Command, path: &str, error: &clap::Error) -> Option<String> {
+    let typed = match error.kind() {
+        ErrorKind::InvalidSubcommand => context(error, ContextKind::InvalidSubcommand),
+        ErrorKind::UnknownArgument => context(error, ContextKind::InvalidArg),
+        _ => return None,
+    };
+    if let Some(name) = typed.strip_prefix("--").and_then(|name| name.split('=').next()) {
+        let global = tree.get_arguments().filter(|flag| flag.is_global_set());
+        let flags = command.get_arguments().chain(global).filter(|flag| !flag.is_hide_set()).filter_map(Arg::get_long);
+        let flag = closest(name, flags).filter(|_| without(path, &format!("--{name}")).is_none())?;
+        return Some(format!("Did you mean --{flag}?"));
+    }
+    let remedy = match (path, typed.as_str()) {
+        ("skep service", "restart") => "To restart a service, run `skep service update --force NAME`.",
+        ("skep service", "stop") => "To stop a service, run `skep service scale NAME=0`.",
+        ("skep service", "start") => "To start a service, run `skep service scale NAME=1`.",
+        ("skep node", "drain") => "To drain a node, run `skep node update --availability drain NAME`.",
+        _ => {
+            let commands = command.get_subcommands().filter(|sub| !sub.is_hide_set());
+            let names = commands.flat_map(|sub| sub.get_all_aliases().chain([sub.get_name()]));
+            return closest(&typed, names).map(|name| format!("Did you mean `{path} {name}`?"));
+        }
+    };
+    Some(remedy.to_owned())
 }
 
 /// What is wrong, and the exit code: 125 for flags, 1 for the rest.
@@ -354,6 +390,22 @@ mod tests {
     }
 
     #[test]
+    fn mistyped_commands_and_flags_get_a_suggestion() {
+        let said = |line: &str| parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap_err();
+        for (line, hint) in [
+            ("skep servce ls", "Did you mean `skep service`?"),
+            ("skep service udpate a", "Did you mean `skep service update`?"),
+            ("skep run --detatch a", "Did you mean --detach?"),
+            ("skep service create --replica=2 a", "Did you mean --replicas?"),
+            ("skep service restart a", "`skep service update --force NAME`"),
+        ] {
+            assert!(said(line).message.contains(hint), "{}", said(line).message);
+        }
+        assert!(!said("skep frobnicate").message.contains("Did you mean"));
+        assert_eq!(said("skep service ls -h"), said("skep service ls --help"));
+    }
+
+    #[test]
     fn the_tree_is_sound() {
         command().debug_assert();
         oci_command("skep oci").debug_assert();
@@ -454,7 +506,6 @@ mod tests {
             1,
             "skep: there is no skep volume update: skep has no volumes of the Container",
         );
-        refused("skep system dial-stdio", 1, "skep: there is no skep system dial-stdio: there is no daemon");
         refused("skep service nope", 1, "skep: unknown command: skep service nope");
         refused("skep swarm join", 1, "skep: 'skep swarm join' requires 1 argument");
         refused("skep run -m abc x", 125, "invalid argument \"abc\" for \"-m, --memory\" flag: invalid size: 'abc'");

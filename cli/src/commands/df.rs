@@ -144,6 +144,7 @@ mod tests {
         let volume = |size, ref_count| Volume { usage_data: Some(UsageData { size, ref_count }), ..Volume::default() };
         let usage = DiskUsage {
             layers_size: 3_000,
+            used_layers_size: 2_000,
             images: vec![image(1, 2_000, 500), image(0, 1_500, 500)],
             containers: vec![container("running", 10), container("exited", 20), container("paused", 10)],
             volumes: vec![volume(-1, 0), volume(5, 1), volume(15, 0)],
@@ -153,6 +154,6 @@ mod tests {
             let row = sums(kind, &usage);
             ["TotalCount", "Active", "Size", "Reclaimable"].map(|field| row[field].as_str().unwrap_or("")).join(" ")
         });
-        assert_eq!(lines, ["2 1 3kB 1.5kB (50%)", "3 2 40B 20B (50%)", "3 1 20B 15B (75%)", "1 0 2kB 2kB (100%)"]);
+        assert_eq!(lines, ["2 1 3kB 1kB (33%)", "3 2 40B 20B (50%)", "3 1 20B 15B (75%)", "1 0 2kB 2kB (100%)"]);
     }
 }

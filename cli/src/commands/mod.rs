@@ -11,6 +11,7 @@ mod compose;
 pub(crate) mod container;
 mod dashboard;
 mod df;
+mod dial_stdio;
 mod events;
 mod image;
 mod info;
@@ -148,6 +149,7 @@ fn of_system(node: &Node, command: system::Command) -> Result<i32> {
     match command {
         system::Command::Check(args) => network::doctor::check(node, &args),
         system::Command::Df(args) => df::run(node, &args),
+        system::Command::DialStdio => dial_stdio::run(node),
         system::Command::Events(args) => events::run(node, &args),
         system::Command::Halt => Ok(node.engine().halt_containers().map(|()| 0)?),
         system::Command::Info(args) => info::run(node, &args),

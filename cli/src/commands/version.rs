@@ -4,8 +4,9 @@ use std::ffi::OsString;
 
 use anyhow::Result;
 use serde_json::json;
-use skep_engine::{VERSION, info};
+use skep_engine::{COMPOSE_VERSION, DOCKER_VERSION, VERSION, info};
 
+use crate::args::compose;
 use crate::args::system::Version;
 use crate::format::output;
 
@@ -29,10 +30,20 @@ pub(crate) fn run(args: &Version) -> Result<i32> {
     }
     output::print(&format!(
         "Client: skep\n Version:           {VERSION}\n OS/Arch:           linux/{arch}\n\n\
-         Server: skep (no daemon: this program)\n Engine:\n  Version:          {VERSION}\n  OS/Arch:          \
+         Server: skep (no daemon: this program)\n Engine:\n  Version:          {VERSION}\n  Compatible with:  Docker {DOCKER_VERSION}\n  OS/Arch:          \
          linux/{arch}\n  Kernel Version:   {kernel}\n",
         arch = version.arch,
         kernel = version.kernel_version,
     ))?;
+    Ok(0)
+}
+
+/// `compose version`. Tools choose their flags by it, so it prints the version of Docker Compose that skep follows.
+pub(crate) fn of_compose(args: &compose::Version) -> Result<i32> {
+    output::line(match args.format.as_str() {
+        _ if args.short => COMPOSE_VERSION.to_owned(),
+        "json" => json!({"version": format!("v{COMPOSE_VERSION}")}).to_string(),
+        _ => format!("Docker Compose version v{COMPOSE_VERSION} (skep {VERSION})"),
+    })?;
     Ok(0)
 }

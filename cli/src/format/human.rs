@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use skep_common::human::duration;
-pub(crate) use skep_common::human::{binary_size, size};
+pub(crate) use skep_common::human::{binary_size, ellipsis, size};
 pub(crate) use skep_common::names::short_id;
 pub(crate) use skep_engine::time::rfc3339;
 
@@ -33,15 +33,6 @@ pub(crate) fn local_time(time: Timestamp) -> String {
 /// What went one way and the other: `1.2kB / 648B`.
 pub(crate) fn both_ways(first: u64, second: u64) -> String {
     format!("{} / {}", size(first as f64, 3), size(second as f64, 3))
-}
-
-/// At most so many characters, the last one `…` when there were more.
-pub(crate) fn ellipsis(text: &str, limit: usize) -> String {
-    if text.chars().count() <= limit {
-        return text.to_owned();
-    }
-    let kept: String = text.chars().take(limit.saturating_sub(1)).collect();
-    format!("{kept}…")
 }
 
 /// A text in quotes as Go's `strconv.Quote` has it: nothing in it can act on a terminal.

@@ -185,9 +185,10 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
     let target = target.filter(|range| range.0 > 0).ok_or("missing mandatory field 'target'")?;
     let mut ports = Vec::new();
     for (possible, container) in paired(host, target)? {
-        let published = single(possible, container)?;
-        let published_port = host.is_some().then_some(u32::from(published));
-        ports.push(PortConfig { target_port: Some(container.into()), published_port, ..port.clone() });
+        for published in each(possible) {
+            let published_port = host.is_some().then_some(u32::from(published));
+            ports.push(PortConfig { target_port: Some(container.into()), published_port, ..port.clone() });
+        }
     }
     Ok(ports)
 }
@@ -205,19 +206,14 @@ fn numbers(which: &str, value: &str) -> Result<Range, String> {
     }
 }
 
-/// A service has the same port on every node, so there is none to choose from a range; 0 is any.
-fn single(host: Option<Range>, container: u16) -> Result<u16, String> {
-    match host {
-        Some(host) if host.0 != host.1 => Err(format!("invalid publish range {host} for the single port {container}")),
-        Some(host) => Ok(host.0),
-        None => Ok(0),
-    }
+/// A service publishes every port of a range; 0 is any.
+fn each(host: Option<Range>) -> std::ops::RangeInclusive<u16> {
+    host.map_or(0..=0, |Range(low, high)| low..=high)
 }
 
 fn short_service(spec: &str) -> Result<Vec<PortConfig>, String> {
-    let ports = published(spec)?.into_iter().map(|port| {
-        let published = single(port.host.map(|(low, high)| Range(low, high)), port.container)?;
-        Ok(PortConfig {
+    let ports = published(spec)?.into_iter().flat_map(|port| {
+        each(port.host.map(|(low, high)| Range(low, high))).map(move |published| PortConfig {
             protocol: Some(port.protocol.to_string()),
             target_port: Some(port.container.into()),
             published_port: Some(published.into()),
@@ -225,7 +221,7 @@ fn short_service(spec: &str) -> Result<Vec<PortConfig>, String> {
             ..PortConfig::default()
         })
     });
-    ports.collect()
+    Ok(ports.collect())
 }
 
 #[cfg(test)]

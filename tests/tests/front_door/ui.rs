@@ -74,17 +74,23 @@ fn a_swarm_is_seen_as_it_moves() {
     terminal.send("\u{1b}").unwrap();
     wait_line(&terminal, "web.1 ", &["running"]);
     terminal.send("s").unwrap();
-    terminal.expect("# ").unwrap();
-    // Keys are the shell's for as long as it runs.
-    terminal.send("echo in-$((40 + 2))-here; sleep 0.5; exit\n").unwrap();
-    terminal.expect("in-42-here").unwrap();
-    wait_line(&terminal, "web.1 ", &["running"]);
+    wait_line(&terminal, "read-only", &["shell"]);
     terminal.send("3").unwrap();
     wait_line(&terminal, "node1 ", &["ready", "active", "leader", "%"]);
     terminal.send("q").unwrap();
     ended_well(&mut terminal, 0);
 
     let mut terminal = Terminal::start(&below_shell(&node.command(&["ui", "--allow-changes"])), 24, 80).unwrap();
+    wait_line(&terminal, "web ", &["2/2"]);
+    terminal.send("\r").unwrap();
+    wait_line(&terminal, "web.1 ", &["running"]);
+    terminal.send("s").unwrap();
+    terminal.expect("# ").unwrap();
+    // Keys are the shell's for as long as it runs.
+    terminal.send("echo in-$((40 + 2))-here; sleep 0.5; exit\n").unwrap();
+    terminal.expect("in-42-here").unwrap();
+    wait_line(&terminal, "web.1 ", &["running"]);
+    terminal.send("\u{1b}").unwrap();
     wait_line(&terminal, "web ", &["2/2"]);
     terminal.send("c1\r").unwrap();
     wait_line(&terminal, "scale service web to 1? (y/N)", &[]);

@@ -39,6 +39,7 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
             let project = project::of_flags(flags, &create.services, false)?;
             up::run(node, &project, &Up { create, no_start: true, ..Up::default() })
         }
+        Command::Version(args) => super::version::of_compose(&args),
         Command::Down(args) => down(node, flags, &args),
         Command::Exec(args) => run::exec(node, &project::of_flags(flags, &[], false)?, args),
         Command::Images(args) => look::images(node, flags, &args),

@@ -105,7 +105,7 @@ fn absolute(names: &[String]) -> Result<Vec<PathBuf>> {
 }
 
 fn read_file(path: &Path) -> io::Result<String> {
-    std::fs::read_to_string(path)
+    Ok(skep_compose::decode(&std::fs::read(path)?))
 }
 
 /// Where a project is: where the user says, or its first file is.
@@ -129,12 +129,12 @@ pub(crate) fn read(wanted: Wanted<'_>) -> Result<Project> {
     let directory = directory(&wanted.files, wanted.directory)?;
     let files = wanted.files;
     // It can be read once only.
-    let mut input = String::new();
+    let mut input = Vec::new();
     if files.iter().any(|file| file == Path::new(STDIN)) {
-        std::io::stdin().read_to_string(&mut input).context("cannot read the standard input")?;
+        std::io::stdin().read_to_end(&mut input).context("cannot read the standard input")?;
     }
     let read = |path: &Path| match path == Path::new(STDIN) {
-        true => Ok(input.clone()),
+        true => Ok(skep_compose::decode(&input)),
         false => read_file(path),
     };
     let request = Request {

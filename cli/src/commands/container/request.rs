@@ -69,7 +69,7 @@ pub(crate) fn from_flags(
         host_config: Some(HostConfig {
             restart_policy: restart,
             network_mode,
-            binds: Some(Some(binds)),
+            binds: Some((!binds.is_empty()).then_some(binds)),
             mounts: Some(mounts),
             tmpfs: Some(tmpfs),
             console_size: flags.tty.then_some(terminal).flatten().map(|(rows, columns)| [rows, columns]),
@@ -111,7 +111,7 @@ fn host_config(flags: &ContainerFlags) -> Result<HostConfig> {
         privileged: flags.privileged,
         publish_all_ports: flags.publish_all,
         readonly_rootfs: flags.read_only,
-        security_opt: Some(Some(security_options(&flags.security_opt)?)),
+        security_opt: Some(Some(security_options(&flags.security_opt)?).filter(|options| !options.is_empty())),
         volume_driver: flags.volume_driver.clone(),
         uts_mode: flags.uts.clone().unwrap_or_default(),
         userns_mode: flags.userns.clone(),

@@ -21,7 +21,7 @@ const KEYS: [(&str, &str); 10] = [
     ("Esc", "back; clears a filter first"),
     ("/", "show only what has these letters in it"),
     ("l", "logs, live; ← → for long lines"),
-    ("s", "a shell in the container, until it exits"),
+    ("s", "a shell in the container (with --allow-changes)"),
     ("i", "everything about it"),
     ("Ctrl-Z", "back to the shell for a while"),
     ("q", "quit"),
@@ -202,7 +202,8 @@ fn hints(model: &Model) -> String {
     }
     let mut hints = vec!["? help", "q quit"];
     if model.page.view.runs() {
-        hints.extend(["l logs", "s shell"]);
+        hints.push("l logs");
+        hints.extend(model.allows_changes.then_some("s shell"));
     }
     let changes = change::keys(model.page.view).iter().filter(|_| model.allows_changes);
     let changes = changes.map(|(key, deed)| format!("{key} {}", deed.word()));
@@ -239,7 +240,7 @@ mod tests {
         assert_eq!(lines[2], "NAME  TASKS  UPDATE    CPU %    MEMORY  IMAGE       PORTS");
         assert_eq!(lines[3], "api   0/1                 --        --  nginx:1.27");
         assert_eq!(lines[5], "web   1/1                 --        --  nginx:1.27");
-        assert_eq!(lines[23], "? help  q quit  l logs  s shell");
+        assert_eq!(lines[23], "? help  q quit  l logs");
         assert_eq!(drawn(&model, 200, 50)[2..6], lines[2..6]);
         let narrow = drawn(&model, 50, 24);
         assert_eq!(narrow[5], "web   1/1                 --        --  ngin…");

@@ -254,6 +254,7 @@ impl Model {
             Key::Enter => self.go_into(),
             Key::Char('i') => self.open(Topic::Inspect),
             Key::Char('l') => self.open(Topic::Logs),
+            Key::Char('s') if self.page.view.runs() && !self.allows_changes => self.say_read_only(),
             Key::Char('s') if self.page.view.runs() => return self.page.object().map(Action::Shell),
             Key::Char(letter) => self.ask_for_change(letter),
             _ => {}
@@ -301,13 +302,19 @@ impl Model {
         self.opened += 1;
     }
 
+    fn say_read_only(&mut self) {
+        self.notice = Some((
+            Tone::Busy,
+            "read-only: start 'skep ui --allow-changes' to change things or open a shell".to_owned(),
+        ));
+    }
+
     fn ask_for_change(&mut self, letter: char) {
         let meant = change::keys(self.page.view).iter().find(|(key, _)| *key == letter);
         let (Some((_, deed)), Some(object)) = (meant, self.page.object()) else { return };
         self.asked = match deed {
             _ if !self.allows_changes => {
-                let said = "read-only: start 'skep ui --allow-changes' to change things".to_owned();
-                self.notice = Some((Tone::Busy, said));
+                self.say_read_only();
                 Asked::Nothing
             }
             Deed::Scale(_) => Asked::Count(object, String::new()),
@@ -451,6 +458,9 @@ pub(super) mod tests {
         assert_eq!((model.wanted().view, model.wanted().text), (View::Nodes, None));
         model.press(Key::BackTab);
         assert_eq!(model.page.view, View::Tasks);
+        model.allows_changes = false;
+        assert_eq!(press(&mut model, "s"), None);
+        model.allows_changes = true;
         assert!(matches!(press(&mut model, "s"), Some(Action::Shell(task)) if task.id == "t1"));
         assert_eq!(press(&mut model, "q"), Some(Action::Quit));
     }
