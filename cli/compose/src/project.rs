@@ -39,6 +39,8 @@ pub struct Project {
     pub configs: BTreeMap<String, Blob>,
     environment: Environment,
     tree: Node,
+    /// The position of each service in `tree`, whose maps are searched linearly.
+    positions: BTreeMap<String, usize>,
     /// Variables' names are left in its texts.
     is_raw: bool,
 }
@@ -95,6 +97,7 @@ impl Project {
             secrets,
             configs,
             environment,
+            positions: service_entries(&tree).iter().map(|entry| entry.key.clone()).zip(0..).collect(),
             tree,
             is_raw: request.is_raw,
         };
@@ -113,7 +116,12 @@ impl Project {
 
     /// Where a key is written, by all that lead to it; of a list, only the list itself.
     pub fn place(&self, path: &[&str]) -> Option<&Place> {
-        self.tree.place_of(path)
+        match path {
+            ["services", name, rest @ ..] if !rest.is_empty() => {
+                service_entries(&self.tree).get(*self.positions.get(*name)?)?.value.place_of(rest)
+            }
+            _ => self.tree.place_of(path),
+        }
     }
 
     /// Says of a key that it cannot be honoured.
@@ -342,6 +350,11 @@ pub fn is_name(name: &str) -> bool {
 
 fn is_of_names(character: char) -> bool {
     character.is_ascii_lowercase() || character.is_ascii_digit() || matches!(character, '-' | '_')
+}
+
+fn service_entries(tree: &Node) -> &[crate::node::Entry] {
+    let services = tree.as_map().and_then(|map| map.entry("services")?.value.as_map());
+    services.map_or(&[], |services| &services.0)
 }
 
 fn located(tree: &Node, error: Error, path: &[&str]) -> Error {

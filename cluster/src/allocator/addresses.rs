@@ -23,6 +23,10 @@ pub(crate) struct Spaces {
     read: BTreeMap<NetworkId, Space>,
 }
 
+/// Address spaces kept from one allocation to the next. Valid only while those allocations are the only changes to the state.
+#[derive(Debug, Default)]
+pub(crate) struct AddressCache(BTreeMap<NetworkId, Space>);
+
 #[derive(Debug)]
 struct Space {
     /// Addresses are given out of the first that has any left.
@@ -63,6 +67,11 @@ impl Spaces {
     /// Those of `view`; `networks` are the networks of the view, some perhaps allocated just now.
     pub(crate) fn new(view: &View, networks: BTreeMap<NetworkId, Arc<Network>>) -> Self {
         Self { view: view.clone(), networks, read: BTreeMap::new() }
+    }
+
+    /// Exchanges the spaces that were read with those of the cache.
+    pub(super) fn swap(&mut self, cache: &mut AddressCache) {
+        std::mem::swap(&mut self.read, &mut cache.0);
     }
 
     /// Whether the network has a subnet, or needs none.

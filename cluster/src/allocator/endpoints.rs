@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::addresses::{Spaces, parse};
+use super::addresses::{AddressCache, Spaces, parse};
 use super::networks;
 use super::ports::Ports;
 use crate::brain::Decision;
@@ -91,7 +91,7 @@ fn holders<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a 
 ///
 /// # Errors
 /// In words for the user: what it cannot have.
-pub(crate) fn of_service(view: &View, service: &Service) -> Result<Option<Endpoint>, String> {
+pub(crate) fn of_service(view: &View, service: &Service, cache: &mut AddressCache) -> Result<Option<Endpoint>, String> {
     let networks = networks::present(view);
     let is_bare = |network: &Network| network.ipam.is_empty() && network.is_overlay();
     let meshed = service.ingress_ports().next().is_some();
@@ -102,7 +102,10 @@ pub(crate) fn of_service(view: &View, service: &Service) -> Result<Option<Endpoi
     let mut spaces = Spaces::new(view, networks);
     let others = holders(view, &[service]).filter(|other| other.id != service.id);
     let mut ports = Ports::new(view, others.chain([service]));
-    endpoint(view, service, ingress.as_ref(), &mut spaces, &mut ports).map(Some)
+    spaces.swap(cache);
+    let endpoint = endpoint(view, service, ingress.as_ref(), &mut spaces, &mut ports);
+    spaces.swap(cache);
+    endpoint.map(Some)
 }
 
 /// The networks that a service has given up, where it has an address and tasks that its update has not reached.

@@ -21,6 +21,7 @@ use addresses::Spaces;
 use endpoints::Endpoints;
 use nodes::Nodes;
 
+pub(crate) use addresses::AddressCache;
 pub(crate) use endpoints::of_service as endpoint;
 
 /// The brain that allocates.

@@ -89,6 +89,8 @@ pub(crate) struct ControlService {
     left: Arc<tokio::sync::Notify>,
     /// Taken after `writing` by calls that give out addresses or ports.
     giving: Turn,
+    /// Only in a trial: saves reading a network's addresses again for each service that is created.
+    trial_addresses: Option<Arc<std::sync::Mutex<crate::allocator::AddressCache>>>,
     stop: CancellationToken,
 }
 
@@ -115,6 +117,7 @@ impl ControlService {
             writing: Arc::default(),
             left: Arc::default(),
             giving: Turn::default(),
+            trial_addresses: None,
             stop,
         }
     }

@@ -1,6 +1,6 @@
 //! Which services come before another: checked when somebody asks for it, so that no two ever wait for each other.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::refs;
 use crate::error::Error;
@@ -54,12 +54,10 @@ fn check(found: &Service, before: &mut Dependency) -> Result<(), Error> {
 
 /// The way from one of these services back to `name`, if one of them waits for it in the end.
 fn cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<Vec<&'a str>> {
-    if after.is_empty() {
-        return None;
-    }
-    let services = view.services().values().filter(|service| !service.pending_delete && !service.spec.after.is_empty());
-    let waiting: BTreeMap<&str, &[Dependency]> =
-        services.map(|service| (service.name(), service.spec.after.as_slice())).collect();
+    let awaited_by = |name: &'a str| {
+        let service = view.services_called(name).find(|service| !service.pending_delete);
+        service.map_or(&[][..], |service| service.spec.after.as_slice())
+    };
     let mut ways: Vec<Vec<&str>> = after.iter().map(|before| vec![before.service.as_str()]).collect();
     let mut seen = BTreeSet::new();
     while let Some(way) = ways.pop() {
@@ -68,7 +66,7 @@ fn cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<V
             return Some(way);
         }
         if seen.insert(last) {
-            let next = waiting.get(last).copied().unwrap_or_default();
+            let next = awaited_by(last);
             ways.extend(next.iter().map(|before| way.iter().copied().chain([before.service.as_str()]).collect()));
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::mem::discriminant;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use futures::{StreamExt, TryStreamExt};
 use skep_common::ErrorKind;
@@ -12,6 +12,7 @@ use super::runs::runs;
 use super::updates::{aborted, no_way_back, promoted, respecified, rolled_back};
 use super::{ControlService, Stream, logins, out_of_sequence, refs, spec};
 use crate::allocator;
+use crate::allocator::AddressCache;
 use crate::api::{
     self, CreateServiceRequest, CreateServiceResponse, GetServiceRequest, GetServiceResponse, GetTaskRequest,
     GetTaskResponse, KeptPort, ListServicesRequest, ListServicesResponse, ListTasksRequest, ListTasksResponse,
@@ -58,7 +59,10 @@ impl ControlService {
                 ..Service::default()
             };
             begin_job(&mut service, None, false, now_ns);
-            let made = create(reachable(view, service)?);
+            let made = create(match &self.trial_addresses {
+                Some(cache) => reachable(view, service, &mut cache.lock().unwrap_or_else(PoisonError::into_inner)),
+                None => reachable(view, service, &mut AddressCache::default()),
+            }?);
             Ok((login.into_iter().chain([made]).collect(), id.clone()))
         });
         // Another one than `id` where the request came again.
@@ -124,8 +128,11 @@ impl ControlService {
                     && stored.spec.task.networks == updated.spec.task.networks;
                 let refused =
                     |error: Error| if request.abort || request.rollback { no_way_back(&stored, &error) } else { error };
-                let mut updated =
-                    if is_reached_as_before { updated } else { reachable(view, updated).map_err(refused)? };
+                let mut updated = if is_reached_as_before {
+                    updated
+                } else {
+                    reachable(view, updated, &mut AddressCache::default()).map_err(refused)?
+                };
                 // What was forced once is not forced again by going back to it.
                 let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
                 if is_forced {
@@ -247,8 +254,8 @@ impl ControlService {
 }
 
 /// The service with its addresses and ports: they come with the change that asks for them, or it is refused.
-fn reachable(view: &View, service: Service) -> Result<Service, Error> {
-    let endpoint = allocator::endpoint(view, &service).map_err(Error::conflict)?;
+fn reachable(view: &View, service: Service, cache: &mut AddressCache) -> Result<Service, Error> {
+    let endpoint = allocator::endpoint(view, &service, cache).map_err(Error::conflict)?;
     // A network that is just being made has no addresses yet: the allocator gives them once it has.
     Ok(Service { endpoint: endpoint.or(service.endpoint), allocation_error: String::new(), ..service })
 }

@@ -25,12 +25,13 @@ impl ControlService {
         let view = self.read().await?;
         let store = MemoryStore::with_view(View::clone(&view)).timed_by(self.surroundings.clock.clone());
         store.heed_level();
-        let copy = Self {
+        let mut copy = Self {
             store: Arc::new(store),
             raft: None,
             writing: Arc::default(),
             left: Arc::default(),
             giving: Turn::default(),
+            trial_addresses: Some(Arc::default()),
             // Who ceases to lead would refuse the rest, which says nothing of the changes.
             stop: CancellationToken::new(),
             ..self.clone()
@@ -39,7 +40,11 @@ impl ControlService {
         for trial in trials {
             // Nothing here waits for anybody, and others need this thread.
             tokio::task::yield_now().await;
+            let creates_service = matches!(trial.change, Some(Change::CreateService(_)));
             let tried = copy.attempt(trial).await;
+            if !creates_service || tried.is_err() {
+                copy.trial_addresses = Some(Arc::default());
+            }
             told.refusals.push(tried.as_ref().err().map(ToString::to_string).unwrap_or_default());
             told.blobs.push(tried.unwrap_or_default());
         }

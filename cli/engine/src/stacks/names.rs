@@ -9,7 +9,8 @@ pub(super) fn on(project: &Project, key: &str, network: &str) -> Vec<String> {
     let service = project.services.get(key).filter(|service| service.networks.contains_key(network));
     let Some(service) = service else { return Vec::new() };
     let mut names = own(key, service, network);
-    let linking = project.services.values().filter(|other| other.networks.contains_key(network));
+    let linking =
+        project.services.values().filter(|other| !other.links.is_empty() && other.networks.contains_key(network));
     for (_, name) in linking.flat_map(links).filter(|(linked, _)| *linked == key) {
         if !has(&names, name) && !is_taken(project, key, network, name) {
             names.push(name.to_owned());
