@@ -84,6 +84,10 @@ fn shape(mut info: Info, version: Version) -> Value {
             commit.remove("Expected");
         }
     }
+    // Docker 28 always reports false. Only older clients warn about it.
+    if version == Version(49) {
+        (info.bridge_nf_iptables, info.bridge_nf_ip6tables) = (Some(false), Some(false));
+    }
     if version < Version(50) {
         info.discovered_devices = None;
     } else {

@@ -90,7 +90,7 @@ impl PlatformChoice {
                 }
                 _ => text.to_owned(),
             };
-            text.parse::<Platform>().map_err(|error| Error::bad_argument(format!("invalid platform: {error}")))
+            text.parse::<Platform>().map_err(|error| Error::bad_argument(error.to_string()))
         };
         Ok(Self(text.filter(|text| !text.is_empty()).map(read).transpose()?))
     }

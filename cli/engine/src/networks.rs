@@ -111,6 +111,8 @@ impl Engine {
             ))),
             ("bridge" | "macvlan" | "ipvlan", _) => {
                 let spec = NetworkSpec { moves_here, ..of_machine(request, driver)? };
+                // Its address pools would be ignored in silence.
+                skep_common::daemon_json::read().map_err(|error| Error::bad_argument(error.to_string()))?;
                 let runtime = self.runtime()?;
                 let made = runtime.net().create_network(&spec)?;
                 runtime.journal().network("create", &made);

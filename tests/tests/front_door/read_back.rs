@@ -176,6 +176,7 @@ fn bad_requests_about_a_running_container_get_dockers_status() {
         ("GET", "archive?path=/bin/busybox/", Value::Null, 400, "not a directory"),
         ("PUT", "archive?path=/bin/busybox", Value::Null, 400, "not a directory"),
         ("PUT", "archive?path=/missing", Value::Null, 404, "Could not find the file /missing"),
+        ("POST", "resize?h=x&w=1", Value::Null, 400, "invalid resize height"),
         ("POST", "exec", json!({"Cmd": ["id"], "User": "missing"}), 400, "unable to find user missing"),
         ("POST", "update", json!({"RestartPolicy": {"Name": "always"}}), 409, "AutoRemove is enabled"),
     ] {

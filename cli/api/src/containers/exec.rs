@@ -112,7 +112,8 @@ pub(super) async fn resize(
     Path(id): Path<String>,
     Query(size): Query<Size>,
 ) -> Result<StatusCode> {
-    execs.find(&id)?.resize(size.h, size.w).await;
+    let (rows, columns) = size.parse()?;
+    execs.find(&id)?.resize(rows, columns).await;
     Ok(StatusCode::OK)
 }
 

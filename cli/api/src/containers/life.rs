@@ -116,10 +116,24 @@ pub(super) async fn unpause(State(node): State<Node>, Path(id): Path<String>) ->
 }
 
 /// The size of a terminal.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 pub(super) struct Size {
-    pub(super) h: u16,
-    pub(super) w: u16,
+    h: String,
+    w: String,
+}
+
+impl Size {
+    /// Rows and columns. Docker accepts 32 bits; a terminal has 16.
+    pub(super) fn parse(&self) -> Result<(u16, u16)> {
+        let number = |name: &str, text: &str| {
+            let invalid = |reason| Failure::bad_request(format!("invalid resize {name} {text:?}: {reason}"));
+            let number: i128 = text.parse().map_err(|_| invalid("invalid syntax"))?;
+            let number = u32::try_from(number).map_err(|_| invalid("value out of range"))?;
+            Ok::<_, Failure>(u16::try_from(number).unwrap_or(u16::MAX))
+        };
+        Ok((number("height", &self.h)?, number("width", &self.w)?))
+    }
 }
 
 /// `POST /containers/ID/resize`
@@ -128,7 +142,8 @@ pub(super) async fn resize(
     Path(id): Path<String>,
     Query(size): Query<Size>,
 ) -> Result<StatusCode> {
-    aside(move || node.engine.resize_container(&id, size.h, size.w)).await?;
+    let (rows, columns) = size.parse()?;
+    aside(move || node.engine.resize_container(&id, rows, columns)).await?;
     Ok(StatusCode::OK)
 }
 
