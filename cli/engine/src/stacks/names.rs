@@ -9,8 +9,7 @@ pub(super) fn on(project: &Project, key: &str, network: &str) -> Vec<String> {
     let service = project.services.get(key).filter(|service| service.networks.contains_key(network));
     let Some(service) = service else { return Vec::new() };
     let mut names = own(key, service, network);
-    let linking =
-        project.services.values().filter(|other| !other.links.is_empty() && other.networks.contains_key(network));
+    let linking = project.services.values().filter(|other| other.networks.contains_key(network));
     for (_, name) in linking.flat_map(links).filter(|(linked, _)| *linked == key) {
         if !has(&names, name) && !is_taken(project, key, network, name) {
             names.push(name.to_owned());
@@ -36,7 +35,7 @@ pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &
 }
 
 /// Those that a service has without being linked to.
-fn own(key: &str, service: &Service, network: &str) -> Vec<String> {
+pub(super) fn own(key: &str, service: &Service, network: &str) -> Vec<String> {
     let attachment = service.networks.get(network).and_then(Option::as_ref);
     let mut names = attachment.map(|attachment| attachment.aliases.clone()).unwrap_or_default();
     for name in [Some(key), service.container_name.as_deref()].into_iter().flatten() {
@@ -48,7 +47,7 @@ fn own(key: &str, service: &Service, network: &str) -> Vec<String> {
 }
 
 /// The services to which one is linked, and what it calls them.
-fn links(service: &Service) -> impl Iterator<Item = (&str, &str)> {
+pub(super) fn links(service: &Service) -> impl Iterator<Item = (&str, &str)> {
     service.links.iter().map(|text| text.split_once(':').unwrap_or((text, text)))
 }
 

@@ -3,6 +3,8 @@
 //! What a swarm does not have is refused where a service would not be what its file says, and warned of where it would only miss
 //! something; both by name, with the line.
 
+use std::collections::BTreeSet;
+
 use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_common::names::capabilities;
 use skep_compose::model::{self, Condition, FileMount, Port, Service, UpdateConfig as Update};
@@ -59,12 +61,32 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("uts", "tasks have one of their own"),
 ];
 
+/// What the services of a file say about each other, collected once so that converting them all takes linear time.
+pub(super) struct References<'a> {
+    /// Another service waits for these to complete.
+    awaited: BTreeSet<&'a str>,
+    /// Another service links to these.
+    linked: BTreeSet<&'a str>,
+}
+
+impl<'a> References<'a> {
+    pub(super) fn of(project: &'a Project) -> Self {
+        let dependencies = project.services.values().flat_map(|service| &service.depends_on);
+        let awaited = dependencies.filter(|(_, dependency)| dependency.condition == Condition::Completed);
+        Self {
+            awaited: awaited.map(|(key, _)| key.as_str()).collect(),
+            linked: project.services.values().flat_map(names::links).map(|(key, _)| key).collect(),
+        }
+    }
+}
+
 /// What is asked of a service.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line of what a swarm cannot do.
 pub(super) fn service(
     project: &Project,
+    references: &References<'_>,
     key: &str,
     service: &Service,
     warnings: &mut Vec<Warning>,
@@ -78,7 +100,7 @@ pub(super) fn service(
         service: name(other),
         condition: Some(condition(dependency.condition).to_owned()),
     });
-    let mode = mode(project, key, service)?;
+    let mode = mode(project, key, service, references.awaited.contains(key))?;
     let mut spec = ServiceSpec {
         name: Some(name(key)),
         labels: Some(labelled(&deploy.labels, [namespace, (IMAGE, image.as_str())])),
@@ -87,7 +109,7 @@ pub(super) fn service(
             resources: Some(resources(service)),
             restart_policy: restart_policy(service),
             placement: Some(placement(project, key, service, &deploy.placement)?),
-            networks: Some(networks(project, key, service)?),
+            networks: Some(networks(project, key, service, references.linked.contains(key))?),
             log_driver: service
                 .logging
                 .as_ref()
@@ -321,14 +343,10 @@ fn condition(condition: Condition) -> &'static str {
 }
 
 /// How many tasks there are. Who is waited for until it has done its work is a job, without a word.
-fn mode(project: &Project, key: &str, service: &Service) -> Result<Mode> {
-    let is_to_complete = || {
-        let mut dependencies = project.services.values().filter_map(|other| other.depends_on.get(key));
-        dependencies.any(|dependency| dependency.condition == Condition::Completed)
-    };
+fn mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
     let count = replicas(service);
     let asked = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
-    let usual = if is_to_complete() { "replicated-job" } else { "replicated" };
+    let usual = if is_awaited { "replicated-job" } else { "replicated" };
     match asked.unwrap_or(usual) {
         "replicated" => Ok(Mode { replicated: Some(Replicated { replicas: Some(count) }), ..Mode::default() }),
         "replicated-job" => {
@@ -432,7 +450,7 @@ fn update_config(asked: &Update) -> Result<UpdateConfig> {
     })
 }
 
-fn networks(project: &Project, key: &str, service: &Service) -> Result<Vec<NetworkAttachmentConfig>> {
+fn networks(project: &Project, key: &str, service: &Service, is_linked: bool) -> Result<Vec<NetworkAttachmentConfig>> {
     if let Some(mode) = &service.network_mode {
         if !PREDEFINED_NETWORKS.contains(&mode.as_str()) {
             let words = "tasks may be on different nodes: use networks";
@@ -458,7 +476,8 @@ fn networks(project: &Project, key: &str, service: &Service) -> Result<Vec<Netwo
         let is_own = !PREDEFINED_NETWORKS.contains(&network.name.as_str());
         attached.push(NetworkAttachmentConfig {
             target: Some(network.name.clone()),
-            aliases: is_own.then(|| names::on(project, key, other)),
+            aliases: is_own
+                .then(|| if is_linked { names::on(project, key, other) } else { names::own(key, service, other) }),
             driver_opts: Some(asked.driver_opts).filter(|options| !options.is_empty()),
             virtual_address: Some(asked.ipv4_address.unwrap_or_default()),
         });
@@ -521,7 +540,7 @@ mod tests {
     fn asked(keys: &str) -> Result<(Value, Vec<String>)> {
         let project = project(&format!("services:\n  web:\n    image: nginx\n    {}\n", keys.replace('\n', "\n    ")));
         let mut warnings = Vec::new();
-        let spec = service(&project, "web", &project.services["web"], &mut warnings)?;
+        let spec = service(&project, &References::of(&project), "web", &project.services["web"], &mut warnings)?;
         Ok((serde_json::to_value(spec).unwrap(), warnings.iter().map(ToString::to_string).collect()))
     }
 
@@ -603,7 +622,7 @@ mod tests {
     fn what_only_one_machine_does_is_named() {
         let text = "services:\n  web:\n    image: a\n    expose: [80]\n    depends_on:\n      db: {restart: true}\n  db: {image: b}\n";
         let (project, mut warnings) = (project(text), Vec::new());
-        service(&project, "web", &project.services["web"], &mut warnings).unwrap();
+        service(&project, &References::of(&project), "web", &project.services["web"], &mut warnings).unwrap();
         let warnings: Vec<String> = warnings.iter().map(ToString::to_string).collect();
         assert!(warnings[0].starts_with("/p/compose.yaml:4: services.web.expose: not in a swarm"), "{warnings:?}");
         assert!(warnings[1].starts_with("/p/compose.yaml:6: services.web.depends_on.db.restart: not"), "{warnings:?}");
@@ -613,7 +632,9 @@ mod tests {
     fn who_has_to_complete_is_a_job() {
         let text = "services:\n  web:\n    image: a\n    depends_on: {init: {condition: service_completed_successfully}}\n  init: {image: b}\n";
         let project = project(text);
-        let spec = |key: &str| service(&project, key, &project.services[key], &mut Vec::new()).unwrap();
+        let spec = |key: &str| {
+            service(&project, &References::of(&project), key, &project.services[key], &mut Vec::new()).unwrap()
+        };
         assert!(spec("init").mode.replicated_job.is_some());
         let after = Dependency { service: "app_init".to_owned(), condition: Some("completed".to_owned()) };
         assert_eq!(spec("web").after.unwrap(), [after]);
@@ -664,7 +685,8 @@ mod tests {
         let text = "services:\n  web:\n    build: .\n    container_name: site\n";
         for (text, expected) in [(text.to_owned(), "p-web"), (format!("name: shop\n{text}"), "shop-web")] {
             let (project, mut warnings) = (project(&text), Vec::new());
-            let spec = service(&project, "web", &project.services["web"], &mut warnings).unwrap();
+            let spec =
+                service(&project, &References::of(&project), "web", &project.services["web"], &mut warnings).unwrap();
             assert_eq!(spec.labels.unwrap()[IMAGE], expected);
             assert_eq!(spec.task_template.container_spec.unwrap().image.as_deref(), Some(expected));
             let names = spec.task_template.networks.unwrap().remove(0).aliases.unwrap();

@@ -34,9 +34,10 @@ pub(super) fn wanted(project: &Project) -> Result<Wanted> {
     addresses::check(project)?;
     networks(project, &mut wanted);
     blobs(project, &mut wanted)?;
+    let references = spec::References::of(project);
     for key in project.ordered() {
         if let Some(service) = project.services.get(key) {
-            wanted.services.push(spec::service(project, key, service, &mut warnings)?);
+            wanted.services.push(spec::service(project, &references, key, service, &mut warnings)?);
         }
     }
     wanted.warnings.extend(warnings.iter().map(Warning::to_string));
