@@ -82,12 +82,10 @@ impl PlatformChoice {
     pub fn read(text: Option<&str>) -> Result<Self> {
         let read = |text: &str| {
             let host = Platform::host();
-            // One word is an operating system or an architecture; the other part is this machine's.
+            // Docker's clients may name only the operating system, or only this machine's architecture.
             let text = match text {
                 "linux" | "windows" => format!("{text}/{}", host.architecture),
-                "amd64" | "x86_64" | "arm64" | "aarch64" | "arm" | "386" | "ppc64le" | "s390x" | "riscv64" => {
-                    format!("{}/{text}", host.os)
-                }
+                _ if skep_common::architecture(text) == host.architecture => format!("{}/{text}", host.os),
                 _ => text.to_owned(),
             };
             text.parse::<Platform>().map_err(|error| Error::bad_argument(error.to_string()))
