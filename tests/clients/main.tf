@@ -59,7 +59,8 @@ resource "docker_service" "worker" {
   name = "worker"
   task_spec {
     container_spec {
-      image = "busybox:latest"
+      # The provider itself adds a digest to a bare tag, and then plans to remove it.
+      image = data.docker_image.busybox.repo_digest
       args  = ["sleep", "1000"]
       configs {
         config_id   = docker_config.settings.id

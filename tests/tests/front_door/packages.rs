@@ -67,7 +67,7 @@ mod extended {
             "{sections}"
         );
         let backtrace = inside("gdb -q -batch -ex 'catch syscall write' -ex run -ex bt --args bin/skep --version");
-        assert!(backtrace.contains("skep::main") && backtrace.contains("cli/src/main.rs:"), "{backtrace}");
+        assert!(backtrace.contains("in main () at cli/src/main.rs:"), "{backtrace}");
         let notices = inside("cat share/doc/skep/THIRD-PARTY-NOTICES");
         assert!(
             ["GNU C Library", "GNU LESSER GENERAL PUBLIC LICENSE", "openraft"]

@@ -102,6 +102,10 @@ mod extended {
         swarm::wait_mesh(&lab, 8080, "nginx:alpine");
         node.kill_agent();
         node.start_agent().unwrap();
+        wait_until(Duration::from_secs(30), "the agent to answer", || {
+            let listed = node.skep(&["service", "ls"]);
+            (listed.code == 0).then_some(()).ok_or(listed.stderr)
+        });
         node.skep(&["service", "update", "-d", "--image", "nginx:latest", "site_shop"]).ok();
         swarm::wait_mesh(&lab, 8080, "nginx:latest");
     }
