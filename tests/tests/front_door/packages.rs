@@ -91,6 +91,8 @@ mod in_vm {
             sh("find /etc /usr /run /var/lib /sys/fs/cgroup -name '*skep*' -o -name docker.sock; ip -br link
                 firewall-cmd --list-ports; firewall-cmd --permanent --list-ports; firewall-cmd --get-active-zones; nft list tables")
         };
+        sh("timeout 100 sh -c 'until firewall-cmd --state; do sleep 1; done' ||
+            { systemctl list-jobs; journalctl --no-pager -n 30 -u firewalld -u dbus; exit 1; }");
         let before = footprint();
         sh("dpkg -i skep_$V-1_amd64.deb skep-docker_$V-1_all.deb");
         sh(
@@ -114,7 +116,7 @@ mod in_vm {
         sh("skep swarm init --advertise-addr 192.0.2.1; dpkg -i skep_$V-1_amd64.deb");
         assert_eq!((container(), agent()), (process.clone(), second_agent));
         sh(
-            "until skep node ls | grep 'restart pending'; do sleep 1; done; skep swarm upgrade --from /packages; systemctl restart skep-agent",
+            "timeout 60 sh -c \"until skep node ls | grep 'restart pending'; do sleep 1; done\"; skep swarm upgrade --from /packages; systemctl restart skep-agent",
         );
         assert_eq!((container(), sh("cat /etc/skep/skep.env")), (process, "SKEP_LOG=debug".to_owned()));
 

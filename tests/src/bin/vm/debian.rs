@@ -19,7 +19,8 @@ const UNIT: &str = "[Unit]\nAfter=firewalld.service\n[Service]\nType=simple\nPas
 
 /// Boots Debian with systemd. `minimal` is the root of the other machines, which has the tests and the lab's images.
 pub(crate) fn run_with_systemd(kernel: &Kernel, ram_disk: &Path, minimal: &Path, machine: &Machine) -> Result<()> {
-    let packages = format!("{LAB},systemd-sysv,dbus,firewalld,udev");
+    // firewalld does not start without netbase's /etc/protocols.
+    let packages = format!("{LAB},systemd-sysv,dbus,firewalld,netbase,udev");
     let tree = bootstrap(minimal, "systemd", &["--variant=apt", &format!("--include={packages}")])?;
     fs::create_dir_all(tree.join("lib/modules"))?;
     copy(&kernel.modules, &tree.join("lib/modules"))?;
