@@ -72,10 +72,12 @@ pub(crate) fn run_on_aarch64(minimal: &Path, machine: &Machine) -> Result<()> {
     run_machine(&kernel, &ram_disk(&directory, &kernel, &tree.join("bin/busybox"))?, &tree, machine)
 }
 
-/// A fresh copy of a root that is made once.
+/// A fresh copy of a root that is bootstrapped once for these options.
 fn bootstrap(minimal: &Path, name: &str, options: &[&str]) -> Result<PathBuf> {
     let (base, tree) = (minimal.with_file_name(format!("{name}-base")), minimal.with_file_name(name));
-    if !base.exists() {
+    let stamp = base.with_extension("options");
+    if !base.exists() || fs::read_to_string(&stamp).ok() != Some(options.join(" ")) {
+        fs::remove_dir_all(&base).ok();
         let new = base.with_extension("new");
         fs::remove_dir_all(&new).ok();
         // Its mounts end with the namespace, however it ends.
@@ -83,6 +85,7 @@ fn bootstrap(minimal: &Path, name: &str, options: &[&str]) -> Result<PathBuf> {
         command.args(["--mount", "mmdebstrap", "--quiet", "--mode=root"]).args(options).arg("bookworm").arg(&new);
         ensure!(command.status()?.success(), "mmdebstrap failed");
         fs::rename(new, &base)?;
+        fs::write(stamp, options.join(" "))?;
     }
     fs::remove_dir_all(&tree).ok();
     copy(&base, &tree)?;

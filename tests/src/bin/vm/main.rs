@@ -60,7 +60,7 @@ const BOOT_MODULES: &str =
 const CGROUP_V1: &str = "mount -t tmpfs cgroups /sys/fs/cgroup\n\
     for name in blkio cpu,cpuacct cpuset devices freezer hugetlb memory net_cls,net_prio perf_event pids; do\n\
     mkdir /sys/fs/cgroup/$name; mount -t cgroup -o $name cgroup /sys/fs/cgroup/$name; done\n\
-    ln -s cpu,cpuacct /sys/fs/cgroup/cpu; ln -s cpu,cpuacct /sys/fs/cgroup/cpuacct";
+    for pair in cpu,cpuacct net_cls,net_prio; do ln -s $pair /sys/fs/cgroup/${pair%,*}; ln -s $pair /sys/fs/cgroup/${pair#*,}; done";
 /// Debian's programs that the lab calls; the rest is busybox.
 const PROGRAMS: [&str; 18] = [
     "nsenter",
