@@ -8,7 +8,7 @@ use std::fmt::Write;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
 /// The protocols of earlier releases, the first first. A release that adds to the state adds its predecessor's here.
-const EARLIER: [&str; 1] = ["tests/formats/first/wire"];
+const EARLIER: [&str; 2] = ["tests/formats/first/wire", "tests/formats/second/wire"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let files = ["proto/types.proto", "proto/control.proto", "proto/node.proto"];

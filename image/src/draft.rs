@@ -84,7 +84,8 @@ impl Draft {
         held.blobs.insert(id.0);
         self.store.hold(&self.work, &held)?;
         self.store.put_blob_if_missing(&self.work, &id.0, &bytes, true)?;
-        let record = ImageRecord { blobs: held.blobs, layers: self.diff_ids, ..ImageRecord::default() };
+        let parent = held.images.first().copied();
+        let record = ImageRecord { blobs: held.blobs, layers: self.diff_ids, parent, ..ImageRecord::default() };
         self.store.commit_image(&id, record, names)?;
         Ok(id)
     }

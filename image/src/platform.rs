@@ -11,7 +11,9 @@ use thiserror::Error;
 
 /// Why a text is not a platform.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid platform {text:?}: expected OS/ARCHITECTURE or OS/ARCHITECTURE/VARIANT, such as linux/amd64")]
+#[error(
+    "invalid platform {text:?}: unknown operating system or architecture; expected OS/ARCHITECTURE or OS/ARCHITECTURE/VARIANT, such as linux/amd64"
+)]
 pub struct PlatformError {
     /// What was given.
     pub text: String,

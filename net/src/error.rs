@@ -51,7 +51,7 @@ pub enum Error {
         count: usize,
     },
     /// A predefined network (bridge, host, none) can be neither made nor removed.
-    #[error("{name} is a pre-defined network and cannot be {verb}")]
+    #[error("{name} is a pre-defined network and cannot be {verb}: operation is not permitted on predefined networks")]
     NetworkPredefined {
         /// Its name.
         name: String,

@@ -412,7 +412,8 @@ fn define(
     existing: &[NetworkDefinition],
     pools: &[Pool],
 ) -> Result<NetworkDefinition> {
-    if !ids::is_name(&spec.name) {
+    // Docker allows spaces inside a name.
+    if spec.name.ends_with(' ') || !ids::is_name(&spec.name.replace(' ', "_")) {
         return Err(Error::InvalidName { kind: "network name", value: spec.name.clone() });
     }
     if existing.iter().any(|network| network.name == spec.name) {

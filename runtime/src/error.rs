@@ -54,7 +54,9 @@ pub enum Error {
     )]
     RemovePaused(String),
     /// It is on the network already.
-    #[error("endpoint with name {container} already exists in network {network}")]
+    #[error(
+        "endpoint with name {container} already exists in network {network}: the container is already attached to network {network}"
+    )]
     AlreadyConnected {
         /// The container's name.
         container: String,
@@ -68,6 +70,14 @@ pub enum Error {
         container: String,
         /// The network.
         network: String,
+    },
+    /// The container whose namespace is to be shared does not run.
+    #[error("failed to join {kind} namespace: container {container} is not running")]
+    NamespaceUnavailable {
+        /// `PID`, `IPC` or `UTS`.
+        kind: String,
+        /// The ID of the other container.
+        container: String,
     },
     /// The container does not run.
     #[error("container {0} is not running")]
@@ -328,6 +338,7 @@ impl Error {
                 ErrorKind::BadArgument
             }
             Self::Copy { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem => ErrorKind::Forbidden,
+            Self::NamespaceUnavailable { .. } => ErrorKind::Internal,
             Self::VolumeInUse { .. } => ErrorKind::InUse,
             Self::LogNotReadable | Self::NoUserNamespaces(_) | Self::ConfinedUserNamespaces(_) => {
                 ErrorKind::NotSupported

@@ -92,7 +92,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Filtered {
     }
 }
 
-/// A body of JSON, whatever type the client calls it: many call it none.
+/// A JSON body.
 pub(crate) struct Body<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
@@ -100,7 +100,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
         let address = request.uri().clone();
-        read(&whole(request, state).await?, &address).map(Self)
+        read(&json_body(request, state).await?, &address).map(Self)
     }
 }
 
@@ -112,7 +112,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for Optional<
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
         let address = request.uri().clone();
-        match whole(request, state).await?.trim_ascii() {
+        match json_body(request, state).await?.trim_ascii() {
             b"" | b"null" => Ok(Self(T::default())),
             text => read(text, &address).map(Self),
         }
@@ -138,9 +138,35 @@ async fn whole<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
     }
 }
 
+/// Reads a body that has to be JSON. Unlike Docker, this accepts a missing `Content-Type` and the default one of `curl -d`.
+async fn json_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
+    let header = request.headers().get(axum::http::header::CONTENT_TYPE);
+    let declared = header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
+    let body = whole(request, state).await?;
+    let media_type = declared.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    if body.is_empty() || matches!(&*media_type, "" | "application/json" | "application/x-www-form-urlencoded") {
+        return Ok(body);
+    }
+    Err(Failure::bad_request(format!("unsupported Content-Type header ({declared}): must be 'application/json'")))
+}
+
+/// The error for a body that is not JSON, with Docker's wording for the two mistakes that clients test for.
+fn syntax_error(text: &[u8], error: &serde_json::Error) -> Failure {
+    let reason = error.to_string();
+    let line = text.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
+    Failure::bad_request(match line.get(error.column().saturating_sub(1)) {
+        _ if reason.starts_with("trailing characters") => "unexpected content after JSON".to_owned(),
+        Some(byte) if reason.starts_with("key must be a string") => format!(
+            "invalid JSON: invalid character '{}' looking for beginning of object key string",
+            byte.escape_ascii()
+        ),
+        _ => format!("invalid JSON: {reason}"),
+    })
+}
+
 fn read<T: DeserializeOwned>(text: &[u8], address: &Uri) -> Result<T> {
     let invalid = |error: serde_json::Error| Failure::bad_request(format!("invalid JSON: {error}"));
-    let mut body: Value = serde_json::from_slice(text).map_err(invalid)?;
+    let mut body: Value = serde_json::from_slice(text).map_err(|error| syntax_error(text, &error))?;
     if let Value::Object(fields) = &mut body {
         forget_parameters(fields, address);
     }

@@ -342,6 +342,7 @@ fn shape(image: &Image, asked: Option<Timestamp>) -> docker::Image {
     let digests = image.repo_digests.iter().filter_map(digest_name).collect();
     docker::Image {
         id: image.id.to_string(),
+        parent: image.parent.map(|id| id.to_string()).unwrap_or_default(),
         repo_tags: image.references.iter().filter(|name| name.tag().is_some()).map(Reference::familiar).collect(),
         repo_digests: digests,
         created: rfc3339(image.created),

@@ -230,7 +230,8 @@ impl Engine {
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
 pub(crate) fn overlay(request: &CreateRequest) -> Result<CreateNetworkRequest> {
     if request.enable_ipv4 == Some(false) {
-        let words = "a network of the swarm without IPv4 is not supported: its IPv6 addresses follow from the others";
+        let words =
+            "IPv4 cannot be disabled in a Swarm scoped network: its IPv6 addresses are derived from the IPv4 ones";
         return Err(Error::new(ErrorKind::NotSupported, words));
     }
     let Pools { ipv4, ipv6 } = pools(request)?;

@@ -13,7 +13,6 @@ pub(super) fn flag(path: &str, name: &str) -> Option<&'static str> {
         ("", "", name) if name.starts_with("--tls") => ELSEWHERE,
         ("", "", "--config") => "the variable DOCKER_CONFIG names the directory of docker's config.json",
         ("" | "container", "run" | "create", name) => return of_run(name),
-        ("" | "container", "rm", "-l" | "--link") => "links are there as long as their containers",
         ("" | "container", "start", "--checkpoint" | "--checkpoint-dir") => CHECKPOINTS,
         ("", "images", "--tree") | ("image", "ls", "--tree") => {
             "an image here is for one platform, and has no others below it"

@@ -495,7 +495,6 @@ mod tests {
         refused("skep build --builder x .", 125, "--builder is not supported: skep keeps no builders");
         refused("skep ps --host x", 125, "unknown flag: --host");
         refused("skep --nope ps", 125, "unknown flag: --nope\n\nUsage:  skep [OPTIONS] COMMAND");
-        refused("skep rm -l x", 125, "-l is not supported: links are there as long as their containers");
         refused(
             "skep volume create --type block x",
             125,

@@ -233,7 +233,8 @@ impl ControlService {
             Err(no_service) => match refs::task(&view, &request.r#ref) {
                 Ok(task) => task.id.to_string(),
                 Err(_) if no_service.kind() != ErrorKind::NotFound => return Err(no_service),
-                Err(_) => return Err(Error::not_found(format!("no such task or service: {}", request.r#ref))),
+                Err(_) => latest_task_in_slot(&view, &request.r#ref)
+                    .ok_or_else(|| Error::not_found(format!("no such task or service: {}", request.r#ref)))?,
             },
         };
         let options = LogOptions::from(&request);
@@ -299,6 +300,15 @@ fn begin_job(service: &mut Service, previous: Option<&Service>, is_forced: bool,
     if is_forced {
         service.start_job(now_ns);
     }
+}
+
+/// The ID of the task that `SERVICE.SLOT` or `SERVICE.NODE` means for logs: the newest one that has been started.
+fn latest_task_in_slot(view: &View, reference: &str) -> Option<String> {
+    let (name, slot) = reference.rsplit_once('.')?;
+    let service = refs::service(view, name).ok()?;
+    let tasks = view.tasks_of_service(&service.id).filter(|task| super::tunnels::is_in(view, task, slot));
+    let latest = tasks.max_by_key(|task| (task.state() >= crate::api::TaskState::Running, task.meta.created_at_ns))?;
+    Some(latest.id.to_string())
 }
 
 fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec, now_ns: i64) -> Result<Service, Error> {

@@ -20,8 +20,8 @@ use crate::model::{
 use crate::store::View;
 
 const REPLICAS_MAX: u64 = 100_000;
-/// Less than a limit can be: no kernel is told of it.
-const RESERVED_NANO_CPUS_MIN: i64 = 1_000_000;
+/// The smallest CPU limit or reservation, as in swarmkit. Nodes round a limit up to the kernel's minimum.
+const NANO_CPUS_MIN: i64 = 1_000_000;
 /// An affinity is worth so many tasks at most.
 const AFFINITY_MAX: i64 = 1000;
 /// What the copies of one service's tasks may take of each manager's memory, in bytes.
@@ -281,10 +281,10 @@ fn settle_blobs(view: &View, container: &mut ContainerSpec) -> Result<(), Error>
 
 fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     let refused = |error: limits::LimitError| invalid(error.to_string());
-    let check_cpus = |resources: &Resources, least: i64| {
-        if resources.nano_cpus != 0 && resources.nano_cpus < least {
+    let check_cpus = |resources: &Resources| {
+        if resources.nano_cpus != 0 && resources.nano_cpus < NANO_CPUS_MIN {
             #[allow(clippy::cast_precision_loss)]
-            let (cpus, least) = (resources.nano_cpus as f64 / 1e9, least as f64 / 1e9);
+            let (cpus, least) = (resources.nano_cpus as f64 / 1e9, NANO_CPUS_MIN as f64 / 1e9);
             return Err(invalid(format!("invalid cpu value {cpus}: Must be at least {least}")));
         }
         Ok(())
@@ -298,8 +298,8 @@ fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     if let Some((kind, count)) = requirements.reservations.generic.iter().find(|(_, count)| **count < 1) {
         return Err(invalid(format!("invalid generic resource {kind}={count}: the number must be at least 1")));
     }
-    check_cpus(&requirements.limits, limits::NANO_CPUS_MIN)?;
-    check_cpus(&requirements.reservations, RESERVED_NANO_CPUS_MIN)?;
+    check_cpus(&requirements.limits)?;
+    check_cpus(&requirements.reservations)?;
     let (memory, reserved) = (requirements.limits.memory_bytes, requirements.reservations.memory_bytes);
     limits::check_memory(Some(memory)).map_err(refused)?;
     limits::check_reservation(Some(memory), Some(reserved)).map_err(refused)?;
@@ -502,7 +502,7 @@ mod tests {
             "duplicate mount point: /x/../data/.",
         );
         refused(&|s| s.task.resources.limits.memory_bytes = 1024, "Minimum memory limit allowed is 6MB");
-        refused(&|s| s.task.resources.limits.nano_cpus = 9_999_999, "Must be at least 0.01");
+        refused(&|s| s.task.resources.limits.nano_cpus = 999_999, "Must be at least 0.001");
         refused(&|s| s.task.resources.swap_bytes = Some(1 << 20), "You should always set the Memory limit");
         refused(&|s| s.task.resources.memory_swappiness = Some(101), "valid memory swappiness range is 0-100");
         refused(&|s| s.task.resources.reservations.memory_bytes = -1, "Minimum memory reservation allowed is 6MB");

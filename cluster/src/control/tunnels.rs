@@ -76,7 +76,7 @@ fn tasks_of(view: &View, service: &Service, wanted: impl Fn(&Task) -> bool) -> V
     view.tasks_of_service(&service.id).filter(|task| wanted(task)).cloned().collect()
 }
 
-fn is_in(view: &View, task: &Task, place: &str) -> bool {
+pub(super) fn is_in(view: &View, task: &Task, place: &str) -> bool {
     match task.slot {
         0 => task.node_id == *place || view.nodes().get(&task.node_id).is_some_and(|node| node.hostname() == place),
         slot => place.parse() == Ok(slot),

@@ -34,7 +34,7 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, no
             service.previous_spec = Some(back);
         }
         // Asking for the same again must not lose the way back to what was before.
-        _ if present != wanted => {
+        _ if !present.has_same_settings(wanted) => {
             service.previous_spec_version = stored.spec_version;
             service.previous_spec = Some(present.clone());
         }
@@ -141,7 +141,8 @@ fn going_on(view: &View, stored: &Service, changed: &Service, has_failed: bool, 
     let (status, present, wanted) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
     // Who needs more tasks after an update has failed needs such as work.
-    let only_scales = present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() } == *wanted;
+    let only_scales =
+        present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() }.has_same_settings(wanted);
     let has_old_tasks =
         || view.tasks_of_service(&stored.id).any(|task| task.is_wanted() && view.is_dirty(changed, task));
     match status.state {

@@ -161,6 +161,15 @@ pub struct ServiceSpec {
     pub after: Vec<Dependency>,
     /// A slot's tasks stay on the node where its named volumes are.
     pub volume_affinity: bool,
+    /// How an Engine API client wrote this spec. It has no effect, and managers do not read it.
+    pub request_form: String,
+}
+
+impl ServiceSpec {
+    /// Whether two specs are equal apart from how they were written.
+    pub(crate) fn has_same_settings(&self, other: &Self) -> bool {
+        *self == Self { request_form: self.request_form.clone(), ..other.clone() }
+    }
 }
 
 /// How the last update went.

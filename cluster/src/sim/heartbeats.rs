@@ -189,7 +189,7 @@ async fn a_full_disk_ends_no_session() {
 #[tokio::test(start_paused = true)]
 async fn nodes_register_again_once_every_manager_knows_what_they_tell() {
     with_one_node(async |store, dispatcher| {
-        store.level.store(LEVEL - 1, Ordering::Relaxed);
+        store.level.store(0, Ordering::Relaxed);
         let (session, _stream) = register(dispatcher, 0).await;
         dispatcher.heartbeat(lacking(&session)).await.unwrap();
         assert!(!store.view().nodes()["node0"].lacks("net"));

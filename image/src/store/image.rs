@@ -19,6 +19,8 @@ pub struct Image {
     pub repo_digests: Vec<Reference>,
     /// The digest of its manifest, if it came from a registry.
     pub manifest: Option<Digest>,
+    /// The image that it was committed from, while that is in the store.
+    pub parent: Option<ImageId>,
     /// Architecture it is made for, in Go's words.
     pub architecture: String,
     /// Operating system it is made for, in Go's words.

@@ -41,6 +41,9 @@ pub(crate) struct ImageRecord {
     /// Names with digests that were given to it here, and that no registry need know.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) pinned: BTreeSet<Reference>,
+    /// The image that it was committed from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) parent: Option<ImageId>,
 }
 
 impl Default for Index {
@@ -68,6 +71,7 @@ impl Index {
         entry.layers = record.layers;
         entry.listed_for.extend(record.listed_for);
         entry.pinned.extend(record.pinned);
+        entry.parent = record.parent.or(entry.parent);
         entry.manifest = record.manifest.or(entry.manifest);
         self.references.extend(names.iter().map(|name| (name.clone(), *id)));
     }

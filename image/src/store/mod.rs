@@ -191,6 +191,7 @@ impl ImageStore {
             references,
             repo_digests,
             manifest: record.manifest,
+            parent: record.parent.filter(|parent| index.images.contains_key(parent)),
             architecture: document.architecture,
             os: document.os,
             variant: document.variant,

@@ -81,9 +81,22 @@ impl ImageStore {
             for id in ids {
                 let names = removal.index.names(&id);
                 let tagged = names.iter().any(|name| name.digest().is_none());
-                if (all || !tagged) && is_meant(&id) && removal.held(&id).is_none() {
-                    names.iter().for_each(|name| removal.untag(name));
-                    removal.delete(&id);
+                if (tagged && !all) || !is_meant(&id) {
+                    continue;
+                }
+                match removal.held(&id) {
+                    None => {
+                        names.iter().for_each(|name| removal.untag(name));
+                        removal.delete(&id);
+                    }
+                    Some(StoreError::Pinned { .. }) => {}
+                    // As in Docker, an image that a container uses keeps the last of its tags.
+                    Some(_) => {
+                        let mut tags: Vec<&Reference> = names.iter().filter(|name| name.digest().is_none()).collect();
+                        tags.sort_by_cached_key(|tag| tag.canonical());
+                        tags.pop();
+                        tags.into_iter().for_each(|tag| removal.untag(tag));
+                    }
                 }
             }
             Ok(())

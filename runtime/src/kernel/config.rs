@@ -540,18 +540,18 @@ pub fn default_capabilities() -> Vec<String> {
 /// The paths Docker hides from a container that is not privileged.
 pub fn default_masked_paths() -> Vec<String> {
     let fixed = [
-        "/proc/asound",
         "/proc/acpi",
+        "/proc/asound",
         "/proc/interrupts",
         "/proc/kcore",
         "/proc/keys",
         "/proc/latency_stats",
-        "/proc/timer_list",
-        "/proc/timer_stats",
         "/proc/sched_debug",
         "/proc/scsi",
-        "/sys/firmware",
+        "/proc/timer_list",
+        "/proc/timer_stats",
         "/sys/devices/virtual/powercap",
+        "/sys/firmware",
     ];
     fixed.map(str::to_owned).into_iter().chain(thermal_throttles(Path::new("/sys/devices/system/cpu"))).collect()
 }

@@ -370,7 +370,9 @@ fn bind(source: &Path, target: &str, flags: MsFlags) -> Result<()> {
 pub(super) fn open_source(source: &Path, subpath: &str) -> Result<(OwnedFd, SFlag)> {
     let opened = match subpath {
         "" => open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty()).map_err(io::Error::from),
-        below => Root::open(source).and_then(|root| root.walk(below, Links::Follow, Missing::Fail)),
+        below => Root::open(source)
+            .and_then(|root| root.walk(below, Links::Beneath, Missing::Fail))
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot access path {below}: {error}"))),
     };
     let found = opened.and_then(|fd| {
         let kind = kind_of(&fstat(&fd)?);

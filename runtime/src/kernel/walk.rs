@@ -36,6 +36,8 @@ pub(crate) enum Missing {
 pub(crate) enum Links {
     /// Yes, as the container itself would.
     Follow,
+    /// Yes, but an absolute link, or one that leads above the root, is an error.
+    Beneath,
     /// A link anywhere on the path is an error.
     Refuse,
 }
@@ -74,12 +76,15 @@ impl Root {
         let mut rest: VecDeque<String> = components(path).collect();
         let mut parents: Vec<OwnedFd> = Vec::with_capacity(rest.len());
         let mut links_left = match links {
-            Links::Follow => LINKS_MAX,
+            Links::Follow | Links::Beneath => LINKS_MAX,
             Links::Refuse => 0,
         };
+        let escapes = || io::Error::new(io::ErrorKind::InvalidInput, "path concatenation escapes the base directory");
         while let Some(name) = rest.pop_front() {
             if name == ".." {
-                parents.pop();
+                if parents.pop().is_none() && links == Links::Beneath {
+                    return Err(escapes());
+                }
                 continue;
             }
             let directory = parents.last().unwrap_or(&self.fd).as_fd();
@@ -89,6 +94,9 @@ impl Root {
                 Step::Link(target) => {
                     links_left = links_left.checked_sub(1).ok_or(Errno::ELOOP)?;
                     if target.starts_with('/') {
+                        if links == Links::Beneath {
+                            return Err(escapes());
+                        }
                         parents.clear();
                     }
                     for component in components(&target).collect::<Vec<_>>().into_iter().rev() {

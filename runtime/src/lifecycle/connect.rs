@@ -89,7 +89,7 @@ impl Runtime {
         local.map_or_else(|| endpoint.network.clone(), |network| network.id.to_string())
     }
 
-    fn change_networks(
+    pub(super) fn change_networks(
         &self,
         name_or_id: &str,
         change: impl FnOnce(&ContainerRecord, &mut Vec<EndpointConfig>) -> Result<()>,

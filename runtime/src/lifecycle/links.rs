@@ -24,7 +24,45 @@ pub(crate) struct Linked {
     pub(crate) variables: Vec<String>,
 }
 
+impl ContainerRecord {
+    /// Its links on the default bridge. Docker gives their targets a second name, `/CONTAINER/ALIAS`.
+    pub(crate) fn legacy_links(&self) -> impl Iterator<Item = &Link> {
+        self.config.endpoints.iter().filter(|endpoint| endpoint.network == "bridge").flat_map(|it| &it.links)
+    }
+}
+
+/// Splits the name of a link, `/CONTAINER/ALIAS` or `CONTAINER/ALIAS`.
+fn split_link_name(name: &str) -> Option<(&str, &str)> {
+    name.trim_start_matches('/').split_once('/')
+}
+
 impl Runtime {
+    /// The ID of the container that the name of a link, `CONTAINER/ALIAS`, refers to.
+    pub fn link_target(&self, name: &str) -> Option<String> {
+        let (container, alias) = split_link_name(name)?;
+        let (record, _) = self.record(container).ok()?;
+        record.legacy_links().find(|link| link.alias == alias).map(|link| link.container.clone())
+    }
+
+    /// Removes the link `CONTAINER/ALIAS`. As in Docker, a running container keeps its variables and its `/etc/hosts`.
+    ///
+    /// # Errors
+    /// [`Error::NoSuchContainer`] if there is no such link; [`Error::InvalidConfig`] for the name of a container.
+    pub fn remove_link(&self, name: &str) -> Result<()> {
+        let Some((container, alias)) = split_link_name(name) else {
+            let message = format!("cannot remove the default name of a container: name a link, as in {name}/ALIAS");
+            return Err(Error::InvalidConfig(message));
+        };
+        self.change_networks(container, |record, endpoints| {
+            if record.legacy_links().all(|link| link.alias != alias) {
+                return Err(Error::NoSuchContainer(name.to_owned()));
+            }
+            let bridges = endpoints.iter_mut().filter(|endpoint| endpoint.network == "bridge");
+            bridges.for_each(|endpoint| endpoint.links.retain(|link| link.alias != alias));
+            Ok(())
+        })
+    }
+
     /// Refuses links on the default bridge to what is not there. They follow who is meant, whatever his name becomes.
     pub(crate) fn resolve_links(&self, config: &mut ContainerConfig) -> Result<()> {
         for endpoint in config.endpoints.iter_mut().filter(|endpoint| !endpoint.links.is_empty()) {

@@ -475,7 +475,9 @@ impl Runtime {
                 _ if mode == "host" => Ok(Namespace::Host),
                 Some(("container", other)) => {
                     let (other, state) = self.record(other)?;
-                    let init = state.init.ok_or(Error::NotRunning(other.id))?;
+                    let kind_name = kind.to_uppercase();
+                    let init =
+                        state.init.ok_or(Error::NamespaceUnavailable { kind: kind_name, container: other.id })?;
                     processes.push(init);
                     Ok(Namespace::Path(format!("/proc/{}/ns/{kind}", init.pid).into()))
                 }

@@ -47,6 +47,8 @@ pub struct ContainerSummary {
     pub mounts: Vec<MountPoint>,
     /// Its annotations.
     pub annotations: BTreeMap<String, String>,
+    /// Its legacy links (`--link` on the default bridge), by the IDs of their targets.
+    pub links: Vec<crate::records::config::Link>,
 }
 
 impl ContainerSummary {
@@ -91,13 +93,13 @@ impl Serialize for Kept {
         let it = &self.summary;
         let origin = (&it.id, &it.name, &it.image, &it.image_id, &it.command, it.created);
         let more = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts, &it.annotations);
-        (origin, more, &it.state, self.auto_remove, self.shim.mark()).serialize(serializer)
+        (origin, more, &it.links, &it.state, self.auto_remove, self.shim.mark()).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Kept {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (origin, more, state, auto_remove, mark) = Deserialize::deserialize(deserializer)?;
+        let (origin, more, links, state, auto_remove, mark) = Deserialize::deserialize(deserializer)?;
         let (id, name, image, image_id, command, created) = origin;
         let (exposed, publishes, labels, network, networks, mounts, annotations) = more;
         let summary = ContainerSummary {
@@ -116,6 +118,7 @@ impl<'de> Deserialize<'de> for Kept {
             sandbox: None,
             mounts,
             annotations,
+            links,
         };
         Ok(Self { summary, auto_remove, shim: Watched::marked(mark), record: OnceLock::new() })
     }
@@ -177,6 +180,7 @@ pub(crate) fn summary(record: &ContainerRecord, state: ContainerState) -> Contai
         network: record.config.network.clone(),
         mounts: record.mounts.clone(),
         annotations: record.config.annotations.clone(),
+        links: record.legacy_links().cloned().collect(),
         id: record.id.clone(),
         name: record.name.clone(),
         image: record.config.image.clone(),

@@ -184,3 +184,121 @@ fn bad_requests_about_a_running_container_get_dockers_status() {
         assert!(actual == status && answer.to_string().contains(message), "{method} {path}: {actual} {answer}");
     }
 }
+
+#[test]
+fn a_service_reads_back_as_it_was_written() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let api = Api::serve(node, "specs").unwrap();
+    let address = node.address.to_string();
+    let (_, id) = call(&api, "POST", "/swarm/init", &json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": address}));
+    // The node's version does not change by itself after `init` has returned.
+    let path = format!("/nodes/{}", id.as_str().unwrap());
+    let own = call(&api, "GET", &path, &Value::Null).1;
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    let updated = call(&api, "POST", &format!("{path}/update?version={}", own["Version"]["Index"]), &own["Spec"]);
+    assert_eq!(updated.0, 200, "{}", updated.1);
+
+    let parts = vec![
+        ("/TaskTemplate/ContainerSpec", "Init", json!(false)),
+        ("/TaskTemplate/ContainerSpec", "DNSConfig", json!({})),
+        ("/TaskTemplate/ContainerSpec", "StopGracePeriod", json!(10_000_000_000_u64)),
+        ("/TaskTemplate", "Resources", json!({"Limits": {"NanoCPUs": 4_000_000}})),
+        ("/TaskTemplate", "RestartPolicy", json!({"Condition": "any", "MaxAttempts": 0, "Window": 0})),
+        ("/TaskTemplate", "Placement", json!({"Preferences": [{"Spread": {"SpreadDescriptor": "rack"}}]})),
+        ("", "EndpointSpec", json!({"Mode": "vip"})),
+    ];
+    let mut runner = TestRunner::new(Config { cases: 16, failure_persistence: None, ..Config::default() });
+    let outcome = runner.run(&subsequence(parts.clone(), 0..=parts.len()), |chosen| {
+        let task = json!({"ContainerSpec": {"Image": "busybox:1", "Isolation": "default"}, "ForceUpdate": 0, "Runtime": "container"});
+        let mut spec = json!({"Name": "s", "Labels": {}, "TaskTemplate": task, "Mode": {"Replicated": {"Replicas": 0}}});
+        for (parent, key, value) in chosen {
+            spec.pointer_mut(parent).unwrap()[key] = value;
+        }
+        let (status, created) = call(&api, "POST", "/services/create", &spec);
+        prop_assert_eq!(status, 201, "{}", created);
+        let first = call(&api, "GET", "/services/s", &Value::Null).1;
+        let update = format!("/services/s/update?version={}", first["Version"]["Index"]);
+        let updated = call(&api, "POST", &update, &first["Spec"]).0;
+        let second = call(&api, "GET", "/services", &Value::Null).1;
+        call(&api, "DELETE", "/services/s", &Value::Null);
+        prop_assert_eq!((&first["Spec"], updated, &second[0]["Spec"]), (&spec, 200, &spec));
+        Ok(())
+    });
+    outcome.unwrap();
+
+    let limited =
+        ["--name", "tiny", "--limit-cpu", "0.004", "--limit-pids", "9", "busybox", "sh", "-c", "echo up; sleep 1000"];
+    let created = node.skep(&[&["service", "create", "--detach"][..], &limited].concat());
+    assert!(created.stderr.contains("limited to 0.01 CPUs"), "{created}");
+    skep_tests::swarm::wait_running(node, "tiny", 1);
+    skep_tests::wait_until(std::time::Duration::from_secs(30), "the logs of a slot", || {
+        let logs = node.skep(&["service", "logs", "--raw", "tiny.1"]);
+        (logs.stdout.trim() == "up").then_some(()).ok_or(logs.to_string())
+    });
+    node.skep(&["service", "logs", "tiny.2"]).fails_saying(1, &["no such task or service: tiny.2"]);
+}
+
+#[test]
+fn links_have_names() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let api = Api::serve(node, "links").unwrap();
+    let db = node.skep(&["run", "-d", "--name", "db", "busybox", "sleep", "1000"]).ok();
+    node.skep(&["run", "-d", "--name", "app", "--link", "db:sql", "--link", "db:old", "busybox", "sleep", "1000"]).ok();
+    let names = || node.skep(&["ps", "--no-trunc", "--filter", &format!("id={db}"), "--format", "{{.Names}}"]).ok();
+    assert_eq!(names(), "db,app/sql,app/old");
+    assert_eq!(node.skep(&["ps", "--format", "{{.Names}}"]).ok(), "app\ndb");
+    assert_eq!(inspect(&api, "app/sql")["Id"], db);
+    assert_eq!(call(&api, "DELETE", "/containers/app/sql?link=1", &Value::Null).0, 204);
+    assert_eq!(call(&api, "DELETE", "/containers/app/sql?link=1", &Value::Null).0, 404);
+    assert_eq!(call(&api, "DELETE", "/containers/app/old", &Value::Null).0, 404);
+    node.skep(&["rm", "--link", "app"]).fails_saying(1, &["default name"]);
+    node.skep(&["rm", "--link", "/app/old"]).ok();
+    assert_eq!(names(), "db");
+    node.skep(&["rm", "-f", "app", "db"]).ok();
+}
+
+#[test]
+fn images_networks_and_mounts_follow_dockers_rules() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let api = Api::serve(node, "rules").unwrap();
+    let script = "echo '  app:x:1500:1500::/:/bin/sh' >> /etc/passwd; mkdir /v/d; ln -s / /v/root; ln -s ../.. /v/d/up; ln -s d /v/good";
+    node.skep(&["run", "--name", "base", "-v", "vol:/v", "busybox", "sh", "-c", script]).ok();
+    node.skep(&["commit", "base", "child"]).ok();
+    let field = |field: &str, image: &str| node.skep(&["image", "inspect", "-f", field, image]).ok();
+    assert_eq!(field("{{.Parent}}", "child"), field("{{.Id}}", "busybox"));
+    assert_eq!(node.skep(&["run", "--rm", "-u", "app", "child", "id", "-u"]).ok(), "1500");
+
+    let mounted = |subpath: &str| {
+        node.skep(&[
+            "run",
+            "--rm",
+            "--mount",
+            &format!("src=vol,dst=/v,volume-subpath={subpath}"),
+            "busybox",
+            "ls",
+            "/v",
+        ])
+    };
+    assert_eq!(mounted("good").ok(), "up");
+    mounted("root").fails_saying(125, &["escapes the base directory"]);
+    mounted("d/up").fails_saying(125, &["escapes the base directory"]);
+
+    node.skep(&["network", "create", "two words"]).ok();
+    node.skep(&["run", "--rm", "--network", "two words", "--name", "own", "busybox", "ping", "-c", "1", "own"]).ok();
+    node.skep(&["network", "create", "trailing "]).fails_saying(1, &["invalid network name"]);
+    node.skep(&["run", "--rm", "--pid", "container:base", "busybox", "true"])
+        .fails_saying(125, &["failed to join PID namespace"]);
+    assert_eq!(node.skep(&["run", "-d", "--rm", "busybox", "missing"]).stdout.trim().len(), 64);
+
+    // An image in use keeps one tag.
+    node.skep(&["tag", "busybox", "busybox:a"]).ok();
+    node.skep(&["image", "prune", "--all", "--force"]).ok();
+    assert_eq!(node.skep(&["images", "--format", "{{.Repository}}:{{.Tag}}"]).ok(), "busybox:latest");
+
+    for source in ["-&platform=macos/arm64", "%252Fdata%252Ffile.tar"] {
+        assert_eq!(call(&api, "POST", &format!("/images/create?fromSrc={source}"), &Value::Null).0, 400, "{source}");
+    }
+}

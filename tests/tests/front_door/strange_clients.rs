@@ -47,12 +47,15 @@ fn what_cannot_be_read_is_refused_with_a_reason() {
         ("", "invalid JSON"),
         ("{", "invalid JSON"),
         ("[1]", "invalid JSON"),
+        ("{x", "invalid character 'x' looking for beginning of object key string"),
+        ("{} x", "unexpected content after JSON"),
         (r#"{"Image": 7}"#, "invalid JSON"),
         (r#"{"Image": "busybox", "HostConfig": {"Memory": "much"}}"#, "invalid JSON"),
         (r#"{"Image": ""}"#, ""),
     ] {
         refused(&api, &["-d", body, "/containers/create"], 400, reason);
     }
+    refused(&api, &["-H", "Content-Type: text/plain", "-d", "{}", "/volumes/create"], 400, "unsupported Content-Type");
     refused(&api, &["-d", &"[".repeat(100_000), "/containers/create"], 400, "invalid JSON");
     let long = lab.directory().join("long");
     fs::write(&long, format!("{{\"Image\": \"{}\"}}", "a".repeat(5 << 20))).unwrap();

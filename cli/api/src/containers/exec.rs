@@ -52,8 +52,8 @@ pub(super) async fn start(
     Path(id): Path<String>,
     request: Request,
 ) -> Result<Response> {
-    let exec = execs.find(&id)?;
     let (hijack, Optional(how)) = Hijack::after::<Optional<StartRequest>>(request).await?;
+    let exec = execs.find(&id)?;
     let (engine, container) = (node.engine.clone(), exec.container.clone());
     aside(move || engine.require_exec(&container)).await?;
     // Here, where it is known who is there.

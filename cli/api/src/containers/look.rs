@@ -101,6 +101,17 @@ pub(super) struct Detail {
     size: Flag,
 }
 
+/// `GET /containers/NAME/ALIAS/json`: the target of a link.
+pub(super) async fn inspect_link(
+    node: State<Node>,
+    execs: Extension<Execs>,
+    version: Version,
+    Path((name, alias)): Path<(String, String)>,
+    query: Query<Detail>,
+) -> Result<Json<Value>> {
+    inspect(node, execs, version, Path(format!("{name}/{alias}")), query).await
+}
+
 /// `GET /containers/ID/json`
 pub(super) async fn inspect(
     State(node): State<Node>,

@@ -97,12 +97,21 @@ pub(super) async fn remove(
     Query(asked): Query<Removal>,
 ) -> Result<StatusCode> {
     if asked.link.0 {
-        let words = "link is not supported: a link goes with the container that has it, or when it leaves the network";
-        return Err(Error::new(ErrorKind::NotSupported, words).into());
+        aside(move || node.engine.remove_link(&id)).await?;
+        return Ok(StatusCode::NO_CONTENT);
     }
     let how = RemoveContainer { force: asked.force.0, volumes: asked.v.0 };
     node.engine.remove_container(&id, how).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// `DELETE /containers/NAME/ALIAS?link=1`
+pub(super) async fn remove_link(
+    node: State<Node>,
+    Path((name, alias)): Path<(String, String)>,
+    query: Query<Removal>,
+) -> Result<StatusCode> {
+    remove(node, Path(format!("{name}/{alias}")), query).await
 }
 
 /// `POST /containers/prune`

@@ -30,6 +30,8 @@ pub(crate) fn routes() -> Router<Node> {
         .route("/containers/create", post(make::create))
         .route("/containers/prune", post(make::prune))
         .route("/containers/{id}", delete(make::remove))
+        .route("/containers/{id}/{alias}", delete(make::remove_link))
+        .route("/containers/{id}/{alias}/json", get(look::inspect_link))
         .route("/containers/{id}/update", post(make::update))
         .route("/containers/{id}/rename", post(make::rename))
         .route("/containers/{id}/json", get(look::inspect))

@@ -81,6 +81,9 @@ pub(super) async fn import(node: Node, asked: &Creation, changes: Vec<String>, b
         true => asked.from_src.clone(),
         false => format!("http://{}", asked.from_src),
     };
+    if url.parse::<axum::http::Uri>().ok().is_none_or(|url| url.host().is_none_or(str::is_empty)) {
+        return Err(Failure::bad_request(format!("fromSrc={:?} is neither a URL nor \"-\"", asked.from_src)));
+    }
     let settings = RegistrySettings::for_environment(&node.environment);
     let lines = streams::progress(move |teller| async move {
         let id = node.engine.import_image_from(&url, &request, &settings, teller.clone()).await?;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use skep_engine::docker::service::{Amounts, CreateResponse, Service, ServiceSpec};
 use skep_engine::networks::is_builtin;
 use skep_engine::services::image::Pinning;
-use skep_engine::services::{ListServices, drop_unheeded, insert_defaults};
+use skep_engine::services::{ListServices, insert_defaults};
 use skep_image::PullOptions;
 
 use super::{Seen, logs, older};
@@ -80,9 +80,9 @@ async fn inspect(
     if asked.insert_defaults.0 {
         insert_defaults(&mut service.spec);
     } else if let Some(resources) = &mut service.spec.task_template.resources
-        && resources.limits != resources.reservations
+        && resources.limits.as_ref().zip(resources.reservations.as_ref()).is_some_and(|(one, other)| one != other)
     {
-        // Terraform, asked for one of them, would plan to take the empty other away at every run.
+        // For a service without a recorded request form: Terraform would plan to remove the empty one at every run.
         for amounts in [&mut resources.limits, &mut resources.reservations] {
             *amounts = amounts.take().filter(|amounts| *amounts != Amounts::default());
         }
@@ -100,11 +100,7 @@ async fn create(
     let registries = options(&node, &headers).await?;
     let swarm = node.engine.swarm().await?;
     name_builtin_networks(&node, &mut spec).await;
-    let unheeded = drop_unheeded(&mut spec);
-    let mut created = swarm.create_service(&spec, &registries, pinning(version, &registries)).await?;
-    if !unheeded.is_empty() {
-        created.warnings.get_or_insert_default().extend(unheeded);
-    }
+    let created = swarm.create_service_as_written(&spec, &registries, pinning(version, &registries)).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -175,7 +171,6 @@ async fn update(
         let registries = options(&node, &headers).await?;
         let pinning = Pinning { with_previous_auth, ..pinning(api, &registries) };
         name_builtin_networks(&node, &mut spec).await;
-        let unheeded = drop_unheeded(&mut spec);
         if api < older::COMPLETE
             && let Some(container) = &mut spec.task_template.container_spec
         {
@@ -183,7 +178,7 @@ async fn update(
             older::keep(api, container, told.unwrap_or_default());
         }
         let changed = swarm.update_service(&id, version, &spec, &registries, pinning).await?;
-        warnings = Some([changed.warnings, unheeded].concat()).filter(|warnings| !warnings.is_empty());
+        warnings = Some(changed.warnings).filter(|warnings| !warnings.is_empty());
     }
     Ok(Json(json!({ "Warnings": warnings })))
 }

@@ -33,7 +33,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`].
     pub fn inspect_container(&self, name_or_id: &str, size: bool) -> Result<Container> {
         let runtime = self.runtime()?;
-        let mut details = runtime.details(name_or_id)?;
+        let mut details = runtime.details(runtime.link_target(name_or_id).as_deref().unwrap_or(name_or_id))?;
         for link in details.record.config.endpoints.iter_mut().flat_map(|endpoint| &mut endpoint.links) {
             link.container = runtime.record(&link.container).map_or(link.container.clone(), |(other, _)| other.name);
         }
@@ -342,7 +342,8 @@ fn resources(config: &ContainerConfig, cgroup_parent: String) -> Resources {
         memory_swap: Some(limits.memory_swap.or(limits.memory.map(|memory| memory * 2)).unwrap_or(0)),
         oom_kill_disable: Some(Some(limits.oom_kill_disable)),
         memory_swappiness: limits.memory_swappiness.map(Some),
-        pids_limit: Some(limits.pids.map(|limit| limit.max(0))),
+        // A task without a limit shows none, also after one was lifted.
+        pids_limit: Some(limits.pids.filter(|limit| *limit > 0 || config.request.is_some()).map(|limit| limit.max(0))),
         ulimits: Some(Some(ulimits.collect())),
         ..block::shown(&limits.block_devices)
     }

@@ -70,10 +70,24 @@ impl Engine {
             true => runtime.list(true)?,
             false => runtime.list_with_networks(true)?,
         };
+        let mut link_names: std::collections::BTreeMap<String, Vec<String>> = Default::default();
+        for container in &containers {
+            for link in &container.links {
+                link_names
+                    .entry(link.container.clone())
+                    .or_default()
+                    .push(format!("/{}/{}", container.name, link.alias));
+            }
+        }
         containers.retain(|container| wanted.has(container));
         containers.truncate(request.limit.unwrap_or(usize::MAX));
         let now = Timestamp::now();
-        Ok(containers.into_iter().map(|container| summary(&runtime, container, now, request)).collect())
+        let listed = containers.into_iter().map(|container| {
+            let mut listed = summary(&runtime, container, now, request);
+            listed.names.extend(link_names.remove(&listed.id).unwrap_or_default());
+            listed
+        });
+        Ok(listed.collect())
     }
 }
 

@@ -20,6 +20,14 @@ pub struct RemoveContainer {
 }
 
 impl Engine {
+    /// Removes a link by its name, `CONTAINER/ALIAS`. Both containers stay.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for the name of a container.
+    pub fn remove_link(&self, name: &str) -> Result<()> {
+        Ok(self.runtime()?.remove_link(name)?)
+    }
+
     /// Removes a container, and gives back what the swarm has lent to it.
     ///
     /// # Errors

@@ -245,7 +245,7 @@ fn limits(spec: &TaskSpec) -> Limits {
         memory_swappiness: spec.resources.memory_swappiness,
         ..CgroupLimits::default()
     };
-    Limits { nano_cpus: positive(limits.nano_cpus), cgroup }
+    Limits { nano_cpus: positive(limits.nano_cpus).map(|cpus| cpus.max(skep_common::limits::NANO_CPUS_MIN)), cgroup }
 }
 
 /// What has to be changed of a container's limits so that they are those of its task; `None` if they are. One that goes

@@ -8,6 +8,7 @@
 
 mod bases;
 mod cache;
+mod ignore_file;
 mod logins;
 mod steps;
 mod version;
@@ -139,6 +140,12 @@ impl Engine {
         request: &BuildImage,
         streams: BuildStreams,
     ) -> Result<ImageId> {
+        let is_own = |name: &&str| runtime.net().networks().get(name).is_ok_and(|network| !network.is_predefined());
+        if let Some(network) = request.values("network").find(is_own) {
+            let message =
+                format!("build steps cannot join the network {network}: use --network host and a published port");
+            return Err(Error::new(ErrorKind::NotSupported, message));
+        }
         place.logins = request.logins.as_deref().map(Logins::hold).transpose()?;
         if !request.pull {
             bases(request).iter().try_for_each(|name| place.bring(runtime, name, request))?;
@@ -296,6 +303,11 @@ impl Place {
         command.args(arguments(request, Version::installed()?)?).arg("--iidfile").arg(&id);
         if let Some(program) = &request.runtime {
             command.args(self.steps.made_by(program, &self.directory)?);
+        }
+        if let Some(patterns) = ignore_file::normalised(request) {
+            let path = self.directory.join("ignore");
+            fs::write(&path, patterns).map_err(Error::file("write", &path))?;
+            command.arg("--ignorefile").arg(path);
         }
         command.arg("--").arg(&request.context);
         command.stdin(streams.input).stdout(streams.output).stderr(streams.errors);

@@ -135,7 +135,7 @@ fn summary(image: &Image, wanted: &Wanted) -> Option<Summary> {
         created: image.created.map_or(NEVER_SECONDS, |created| created.as_second()),
         id: image.id.to_string(),
         labels: Some(image.config.labels.clone()),
-        parent_id: String::new(),
+        parent_id: image.parent.map(|id| id.to_string()).unwrap_or_default(),
         repo_digests: Some(repo_digests),
         repo_tags: Some(repo_tags),
         shared_size: -1,

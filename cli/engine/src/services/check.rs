@@ -95,6 +95,13 @@ pub(super) fn mounts(mounts: &[Mount]) -> Result<()> {
     }
 }
 
+/// The warning for a CPU limit that is below the kernel's minimum, to which nodes raise it.
+pub(super) fn raised_cpu_limit(spec: &ServiceSpec) -> Option<String> {
+    let limit = spec.task.as_ref()?.resources.as_ref()?.limits.as_ref()?.nano_cpus;
+    let is_too_small = (1..skep_common::limits::NANO_CPUS_MIN).contains(&limit);
+    is_too_small.then(|| "the CPU limit is below the kernel's minimum; tasks are limited to 0.01 CPUs".to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use skep_cluster::api::{Annotations, EndpointSpec, NodeDescription, PortConfig};

@@ -1,20 +1,31 @@
 //! What holds where a service says nothing, for who asks to be told; and where it says what counts for nothing.
 
 use skep_cluster::api::UpdateConfig;
-use skep_cluster::model::RESTART_DELAY_DEFAULT_NS;
 use skep_cluster::model::constraints::check_spread;
+use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
 use super::request::PARALLELISM_DEFAULT;
 use super::shape;
 use crate::docker::service::{RestartPolicy, ServiceSpec, Spread};
 
-/// Writes docker's defaults into a specification that is told.
+/// The restart policy of a service that has none, without its delay.
+pub(super) fn restart_policy() -> RestartPolicy {
+    RestartPolicy { condition: Some("any".to_owned()), max_attempts: Some(0), ..RestartPolicy::default() }
+}
+
+/// Fills in Docker's defaults, for `insertDefaults` of the API.
 pub fn insert_defaults(spec: &mut ServiceSpec) {
-    let policy = spec.task_template.restart_policy.get_or_insert_with(|| RestartPolicy {
-        condition: Some("any".to_owned()),
-        max_attempts: Some(0),
-        ..RestartPolicy::default()
-    });
+    let task = &mut spec.task_template;
+    task.resources.get_or_insert_default();
+    task.placement.get_or_insert_default();
+    if let Some(container) = &mut task.container_spec {
+        container.stop_grace_period.get_or_insert(GRACE_DEFAULT_NS);
+        container.dns_config.get_or_insert_default();
+    }
+    for config in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
+        config.monitor.get_or_insert(MONITOR_DEFAULT_NS);
+    }
+    let policy = task.restart_policy.get_or_insert_with(restart_policy);
     policy.delay.get_or_insert(RESTART_DELAY_DEFAULT_NS);
     // Nothing of a job is replaced step by step.
     if !spec.mode.is_job() {
@@ -36,7 +47,10 @@ pub fn drop_unheeded(spec: &mut ServiceSpec) -> Vec<String> {
         if let Some(preferences) = &mut placement.preferences {
             preferences.retain(|preference| {
                 let Some(spread) = preference.spread.as_ref().filter(is_unknown) else { return true };
-                warnings.push(format!("tasks cannot be spread over {}: it is left out", spread.spread_descriptor));
+                warnings.push(format!(
+                    "the preference spread={} has no effect: use node.labels.NAME or engine.labels.NAME",
+                    spread.spread_descriptor
+                ));
                 false
             });
         }

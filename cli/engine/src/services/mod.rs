@@ -14,6 +14,7 @@ mod privileges;
 pub mod progress;
 mod replace;
 mod request;
+mod request_form;
 mod shape;
 pub mod tasks;
 pub mod tunnels;
@@ -130,11 +131,46 @@ impl Swarm {
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        let mut spec = request::spec(request)?;
+        self.create_from_spec(request::spec(request)?, registries, pinning).await
+    }
+
+    /// [`Self::create_service`] for the Engine API: accepts the settings that Docker ignores, with a warning, and records the form of
+    /// the request so that the service reads back as it was written.
+    ///
+    /// # Errors
+    /// As [`Self::create_service`].
+    pub async fn create_service_as_written(
+        &self,
+        request: &docker::ServiceSpec,
+        registries: &PullOptions,
+        pinning: Pinning,
+    ) -> Result<docker::CreateResponse> {
+        let mut effective = request.clone();
+        let ignored = drop_unheeded(&mut effective);
+        let mut spec = request::spec(&effective)?;
+        self.record_request_form(&mut spec, request).await?;
+        let mut created = self.create_from_spec(spec, registries, pinning).await?;
+        if !ignored.is_empty() {
+            created.warnings.get_or_insert_default().extend(ignored);
+        }
+        Ok(created)
+    }
+
+    async fn create_from_spec(
+        &self,
+        mut spec: ServiceSpec,
+        registries: &PullOptions,
+        pinning: Pinning,
+    ) -> Result<docker::CreateResponse> {
         check::check(&spec)?;
         let warning = self.settle_image(spec.task.get_or_insert_default(), registries, pinning).await?;
         let unbalanced = self.unbalanced(&ServiceSpec::default(), &spec).await?;
-        let warnings: Vec<String> = check::turned_round(&spec).into_iter().chain(unbalanced).chain(warning).collect();
+        let warnings: Vec<String> = check::turned_round(&spec)
+            .into_iter()
+            .chain(check::raised_cpu_limit(&spec))
+            .chain(unbalanced)
+            .chain(warning)
+            .collect();
         let id = self.make_service(spec).await?.id;
         Ok(docker::CreateResponse { id, warnings: (!warnings.is_empty()).then_some(warnings) })
     }
@@ -270,7 +306,13 @@ impl Swarm {
         } else if pinning.with_auth {
             warning = self.send_credentials(task, &registries()?).await?;
         }
-        Ok(missing.into_iter().chain(turned_round).chain(unbalanced).chain(warning).collect())
+        Ok(missing
+            .into_iter()
+            .chain(turned_round)
+            .chain(check::raised_cpu_limit(spec))
+            .chain(unbalanced)
+            .chain(warning)
+            .collect())
     }
 
     /// Changes a service's specification; what somebody else changed meanwhile is read again, and edited again.

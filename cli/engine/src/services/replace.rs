@@ -28,7 +28,10 @@ impl Swarm {
     ) -> Result<Changed> {
         let service = self.find_service(name).await?;
         let present = service.spec.clone().unwrap_or_default();
-        let mut spec = replaced(&present, asked)?;
+        let mut effective = asked.clone();
+        let mut warnings = super::drop_unheeded(&mut effective);
+        let mut spec = replaced(&present, &effective)?;
+        self.record_request_form(&mut spec, asked).await?;
         check::check(&spec)?;
         keep_login(&mut spec, if pinning.with_previous_auth { previous(&service, name)? } else { &present });
         let task = spec.task.get_or_insert_default();
@@ -36,9 +39,11 @@ impl Swarm {
         let warning = unresolved.map(|warning| super::image::keep_digest(task, present.task.as_ref(), warning));
         let turned_round = check::turned_round(&spec).filter(|_| check::turned_round(&present).is_none());
         let unbalanced = self.unbalanced(&present, &spec).await?;
+        warnings
+            .extend(turned_round.into_iter().chain(check::raised_cpu_limit(&spec)).chain(unbalanced).chain(warning));
         let request = UpdateServiceRequest { version, spec: Some(spec), ..of_version(&service) };
         self.client().update_service(request).await?;
-        Ok(Changed { id: service.id, warnings: turned_round.into_iter().chain(unbalanced).chain(warning).collect() })
+        Ok(Changed { id: service.id, warnings })
     }
 
     /// Goes back to what the service was before its last change, if it is still the one that the caller has seen in

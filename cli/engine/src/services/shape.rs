@@ -10,6 +10,7 @@ use skep_cluster::api::{
 };
 use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS, Task as ModelTask};
 
+use super::request_form::as_requested;
 use super::words::{MASQUERADE, Word};
 use super::{RUNTIME, generic, privileges};
 use crate::docker::create::{DeviceMapping, HealthConfig};
@@ -62,14 +63,19 @@ fn time(nanoseconds: i64) -> String {
 pub(super) fn service(service: &Service, counts: Option<ServiceCounts>) -> docker::Service {
     let meta = service.meta.unwrap_or_default();
     let status = service.update_status.as_ref().filter(|status| status.state() != UpdateState::Unknown);
+    let spec = as_requested(service.spec.as_ref());
+    let mut endpoint = endpoint(service);
+    if spec.endpoint_spec.is_none() && endpoint.virtual_ips.is_none() {
+        endpoint.spec = docker::EndpointSpec::default();
+    }
     docker::Service {
         id: service.id.clone(),
         version: docker::Version { index: meta.version },
         created_at: time(meta.created_at_ns),
         updated_at: time(meta.updated_at_ns),
-        spec: spec(service.spec.as_ref()),
-        previous_spec: service.previous_spec.as_ref().map(|previous| spec(Some(previous))),
-        endpoint: endpoint(service),
+        spec,
+        previous_spec: service.previous_spec.as_ref().map(|previous| as_requested(Some(previous))),
+        endpoint,
         update_status: status.map(|status| docker::UpdateStatus {
             state: Some(status.state().word().to_owned()),
             started_at: Some(time(status.started_at_ns)),

@@ -26,6 +26,9 @@ const CERTIFICATE_NS: i64 = 7_776_000_000_000_000;
 /// How often nodes are heard of where the request does not say, nanoseconds.
 const HEARTBEAT_NS: i64 = 5_000_000_000;
 
+/// How long `swarm init` waits for the first heartbeat of the new node.
+const FIRST_HEARTBEAT_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
+
 /// A swarm that was founded, and how others join it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Founded {
@@ -127,7 +130,23 @@ impl Engine {
                 })?;
             }
         }
+        self.wait_for_first_heartbeat(&founded.node_id).await;
         Ok(founded)
+    }
+
+    /// The first heartbeat stores the node's network report, which changes its version. A client that reads the node right after
+    /// `swarm init` and then updates it would be rejected as out of sequence.
+    async fn wait_for_first_heartbeat(&self, node_id: &str) {
+        let reported = async {
+            let swarm = self.swarm().await.ok()?;
+            let request = skep_cluster::api::GetNodeRequest { r#ref: node_id.to_owned() };
+            while swarm.client().get_node(request.clone()).await.ok()?.node?.network_report.is_none() {
+                tokio::time::sleep(FIRST_HEARTBEAT_TIMEOUT / 50).await;
+            }
+            Some(())
+        };
+        // The swarm works either way.
+        tokio::time::timeout(FIRST_HEARTBEAT_TIMEOUT, reported).await.ok();
     }
 
     /// Joins a swarm; returns the role that the token gives.

@@ -207,7 +207,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
-    async fn cluster(&self) -> Result<Cluster> {
+    pub(crate) async fn cluster(&self) -> Result<Cluster> {
         Ok(self.client.get_cluster(GetClusterRequest {}).await?.cluster.unwrap_or_default())
     }
 

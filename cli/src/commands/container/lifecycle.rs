@@ -85,6 +85,12 @@ pub(crate) fn kill(node: &Node, args: &Kill) -> Result<i32> {
 /// `rm`
 pub(crate) fn remove(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
+    if args.link {
+        return each_at_once(&args.containers, &|name| {
+            node.engine().remove_link(name)?;
+            Ok(name.to_owned())
+        });
+    }
     let how = RemoveContainer { force: args.force, volumes: args.volumes };
     each_at_once(&args.containers, &|name| match remove_one(node, name, how) {
         Ok(()) => Ok(name.to_owned()),

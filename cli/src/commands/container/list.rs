@@ -77,7 +77,9 @@ fn id(container: &Summary, no_trunc: bool) -> String {
 
 /// What is in the [`COLUMNS`] of a container.
 fn cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMNS.len()] {
-    let names: Vec<&str> = container.names.iter().map(|name| name.trim_start_matches('/')).collect();
+    let names = container.names.iter().map(|name| name.trim_start_matches('/'));
+    // The names of links contain a slash.
+    let names: Vec<&str> = names.filter(|name| no_trunc || !name.contains('/')).collect();
     [
         id(container, no_trunc),
         image(&container.image, no_trunc),

@@ -115,6 +115,7 @@ fn in_background(node: &Node, made: &Made) -> Result<i32> {
         Err(error) => {
             // As docker: the container stays (unless --rm) and says why it did not start.
             forget_if_transient(node, made);
+            output::line(&made.id)?;
             return Err(error.into());
         }
     }

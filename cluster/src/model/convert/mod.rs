@@ -173,6 +173,7 @@ impl From<api::ServiceSpec> for ServiceSpec {
             rebalance_parallelism: given.rebalance_parallelism,
             after: given.after,
             volume_affinity: given.volume_affinity,
+            request_form: given.request_form,
         }
     }
 }
@@ -197,6 +198,7 @@ impl From<ServiceSpec> for api::ServiceSpec {
             rebalance_parallelism: given.rebalance_parallelism,
             after: given.after,
             volume_affinity: given.volume_affinity,
+            request_form: given.request_form,
         }
     }
 }
@@ -324,6 +326,7 @@ mod tests {
             rebalance_parallelism: 4,
             after: vec![api::Dependency { service: "db".into(), condition: 1 }],
             volume_affinity: true,
+            request_form: "{}".into(),
         };
         check::<Service, _>(api::Service {
             id: "s".into(),

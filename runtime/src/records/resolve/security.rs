@@ -81,7 +81,7 @@ impl ContainerConfig {
 pub(crate) fn security(config: &ContainerConfig) -> Result<Security> {
     let mut security = Security::default();
     for option in &config.security_opt {
-        let invalid = || Error::InvalidConfig(format!("invalid --security-opt: {option:?}"));
+        let invalid = || Error::InvalidConfig(format!("invalid --security-opt 2: {option:?}"));
         let (name, value) = option.split_once(['=', ':']).unwrap_or((option, ""));
         match (name, value) {
             ("no-new-privileges", "" | "true") => security.no_new_privileges = true,
