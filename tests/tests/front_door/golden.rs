@@ -7,7 +7,7 @@ use skep_tests::swarm::{wait_running, wait_status};
 use skep_tests::{Lab, program, wait_until};
 
 /// The names below `Commands:` in what `--help` prints.
-fn commands(help: &str) -> Vec<String> {
+pub(crate) fn commands(help: &str) -> Vec<String> {
     let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
     // What is indented further goes on with the line before.
     let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());

@@ -142,8 +142,7 @@ fn the_command_line_does_not_know_the_wire() {
 /// The table of invariants names the test that holds each.
 #[test]
 fn every_invariant_has_its_test() {
-    let text = read("ARCHITECTURE.md");
-    assert_held(text.split("## What must stay true").nth(1).expect("a section").split("\n## ").next().unwrap());
+    assert_held(&read("docs/design/invariants.md"));
 }
 
 /// And so does that of what other engines have let happen.
@@ -154,7 +153,7 @@ fn every_escape_has_its_test() {
 
 /// What the last column of a table names is there.
 fn assert_held(table: &str) {
-    let rows: Vec<&str> = table.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| what")).collect();
+    let rows: Vec<&str> = table.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| what") && !line.starts_with("| invariant")).collect();
     assert!(rows.len() > 10, "{rows:?}");
     let everything: String = members().iter().flat_map(|member| sources(member)).map(|path| read(&path)).collect();
     for row in rows {
@@ -172,38 +171,22 @@ fn assert_held(table: &str) {
 }
 
 #[test]
-fn readme_and_architecture_name_what_exists() {
+fn the_documents_name_targets_and_paths_that_exist() {
     let makefile = read("Makefile");
-    let readme = read("README.md");
-    for line in readme.lines().filter(|line| line.starts_with("| `make ")) {
-        let target = line.trim_start_matches("| `make ").split('`').next().unwrap();
-        assert!(makefile.contains(&format!("\n{target}:")), "make {target} is in README only");
-    }
-    let text = read("ARCHITECTURE.md");
-    for quoted in text.split('`').skip(1).step_by(2) {
-        let first = quoted.split('/').next().unwrap();
-        let is_path = quoted.contains('/') && members().iter().any(|member| member.split('/').next() == Some(first));
-        if !is_path || quoted.contains([' ', '<', '*', '…']) {
-            continue;
-        }
-        for path in alternatives(quoted) {
-            assert!(repository().join(path.trim_end_matches('*')).exists(), "ARCHITECTURE.md names {path}");
-        }
-    }
-}
-
-#[test]
-fn the_links_of_the_documents_lead_somewhere_and_readme_to_every_page() {
-    let pages = fs::read_dir(repository().join("docs")).unwrap();
-    let pages: Vec<String> = pages.map(|page| format!("docs/{}", page.unwrap().file_name().display())).collect();
-    for page in &pages {
-        assert!(read("README.md").contains(&format!("]({page})")), "README does not lead to {page}");
-    }
-    for page in pages.iter().map(String::as_str).chain(["README.md", "ARCHITECTURE.md", "CHANGELOG.md"]) {
-        let text = read(page);
-        let targets = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
-        for target in targets.filter(|target| !target.is_empty() && !target.contains("://")) {
-            assert!(repository().join(page).with_file_name(target).exists(), "{page} leads to {target}");
+    for page in crate::manual::pages() {
+        let text = fs::read_to_string(&page).unwrap();
+        let prose: String = text.split("```").step_by(2).collect();
+        for quoted in prose.split('`').skip(1).step_by(2) {
+            if let Some(target) = quoted.strip_prefix("make ").and_then(|rest| rest.split(' ').next()) {
+                let is_history = page.ends_with("CHANGELOG.md");
+                assert!(is_history || makefile.contains(&format!("\n{target}:")), "{}: {quoted}", page.display());
+            }
+            let is_source = quoted.contains("/src/") || quoted.starts_with("tests/");
+            if is_source && !quoted.contains([' ', '<', '*', '…']) {
+                for path in alternatives(quoted) {
+                    assert!(repository().join(&path).exists(), "{} names {path}", page.display());
+                }
+            }
         }
     }
 }

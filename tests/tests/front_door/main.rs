@@ -51,6 +51,7 @@ mod library;
 mod links;
 mod logs;
 mod machine;
+mod manual;
 mod meddling;
 mod metrics;
 mod migrate;
