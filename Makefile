@@ -68,25 +68,25 @@ sim-managers: ## managers agree through power cuts, partitions, failing disks an
 
 compiled: compiler
 	$(TEST) --no-run
-	$(TEST) --no-run --test front_door --test missing_modules
-	$(LINTED) $(CARGO) build --locked --workspace --profile quick --bins --test front_door
+	$(TEST) --no-run --test e2e --test missing_modules
+	$(LINTED) $(CARGO) build --locked --workspace --profile quick --bins --test e2e
 
 test: deps compiled ## unit tests, the lab, Debian's docker CLI and Compose, and one virtual machine
 	@.ci/timed "tests on this machine" $(TOOLS) .ci/beside '$(TEST) --no-fail-fast' \
-		'$(TEST) --test front_door -- --skip ::extended:: --skip ::in_vm::'
+		'$(TEST) --test e2e -- --skip ::extended:: --skip ::in_vm::'
 	@.ci/timed "tests in the virtual machine" $(TOOLS) $(LINTED) "$(QUICK)/skep-vm" smoke
 
 test-all: compiled dist ## all that, the other clients and virtual machines, the packages, and upgrades from earlier releases
 	@.ci/deps all
 	.ci/releases
-	SKEP_TEST_ALL=1 $(TOOLS) .ci/beside '$(TEST) --no-fail-fast' '$(TEST) --test front_door -- --skip ::in_vm::'
+	SKEP_TEST_ALL=1 $(TOOLS) .ci/beside '$(TEST) --no-fail-fast' '$(TEST) --test e2e -- --skip ::in_vm::'
 	$(TOOLS) $(LINTED) "$(QUICK)/skep-vm"
 
 test-vm: deps compiled ## virtual machines by name, or tests in one: make test-vm ONLY="ipvs network::"
 	$(TOOLS) $(LINTED) "$(QUICK)/skep-vm" $(or $(ONLY),networks ipvs mixed balancer containers smoke modules reboots cgroup-v1 labels)
 
 fuzz: ## hostile messages, documents and archives for what reads them, as in the tests but many more: make fuzz CASES=1000000
-	PROPTEST_CASES=$(or $(CASES),100000) $(TEST) --lib -- hostile no_archive no_bytes
+	PROPTEST_CASES=$(or $(CASES),100000) $(TEST) --lib -- hostile fuzz_tests no_archive no_bytes
 
 check: ## format, lints of Rust and shell, documentation; changes nothing
 	$(CARGO) fmt --all --check

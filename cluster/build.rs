@@ -40,11 +40,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Each has kilobytes, which every other kind in their places would take, too: each of a network's endpoints, for one.
     let large = ["Assignment.item.task", "Object.object.service", "Object.object.task"];
     let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
-    builder.codec_path("crate::wire::Protobuf").compile_fds(descriptors)?;
+    builder.codec_path("crate::transport::Protobuf").compile_fds(descriptors)?;
     Ok(())
 }
 
-/// The tables of `src/store/level.rs`: every message that a transaction can hold, with the release that first knew each field.
+/// The tables of `src/store/schema_version.rs`: every message that a transaction can hold, with the release that first knew each field.
 fn levels_of(now: &DescriptorPool, earlier: &[DescriptorPool]) -> Result<String, Box<dyn Error>> {
     let first = now.get_message_by_name("skep.v1.StoreTransaction").ok_or("there is no StoreTransaction")?;
     let mut found = vec![first];

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use skep_common::at_once;
+use skep_common::parallel;
 
 /// Containers that something is done to.
 const AT_ONCE: usize = 50;
@@ -109,7 +109,7 @@ pub(crate) fn each_at_once(
     action: &(dyn Fn(&str) -> anyhow::Result<String> + Sync),
 ) -> anyhow::Result<i32> {
     let mut outcome = Ok(0);
-    at_once::each(
+    parallel::each(
         names,
         AT_ONCE,
         |name| action(name),

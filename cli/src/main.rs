@@ -9,7 +9,7 @@ mod args;
 mod commands;
 mod context;
 mod defaults;
-mod elsewhere;
+mod docker_host;
 mod failure;
 mod format;
 mod install;

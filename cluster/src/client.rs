@@ -39,9 +39,10 @@ use crate::api::{
     WatchServiceRequest, WatchServiceResponse, WatchSwarmRequest, WatchSwarmResponse, WatchUsageRequest,
     WatchUsageResponse,
 };
+use crate::chunking;
+use crate::chunking::Parted;
 use crate::error::Error;
 use crate::model::TunnelEnd;
-use crate::parts::{self, Parted};
 use crate::tunnel::{self, OpenError, Tunnel};
 
 /// Metadata with the id of the node to which a manager's agent forwards a call of the `Upgrade` service.
@@ -149,7 +150,7 @@ impl Client {
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_service(&self, request: WatchServiceRequest) -> Result<Answers<WatchServiceResponse>, Error> {
         let request = WatchServiceRequest { parts: true, ..request };
-        answers(self.control().watch_service(request).await).map(parts::joined)
+        answers(self.control().watch_service(request).await).map(chunking::joined)
     }
 
     /// All nodes, services, tasks and networks, then what changes of them.
@@ -157,7 +158,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_swarm(&self) -> Result<Answers<WatchSwarmResponse>, Error> {
-        answers(self.control().watch_swarm(WatchSwarmRequest { parts: true }).await).map(parts::joined)
+        answers(self.control().watch_swarm(WatchSwarmRequest { parts: true }).await).map(chunking::joined)
     }
 
     /// What happens in the swarm.
@@ -374,10 +375,10 @@ mod tests {
     use super::*;
     use crate::api::control_server::ControlServer;
     use crate::control::ControlService;
+    use crate::env::Surroundings;
     use crate::logs::LogBroker;
     use crate::model::Service;
     use crate::store::{MemoryStore, Store, create};
-    use crate::surroundings::Surroundings;
     use crate::timing::Timing;
 
     #[tokio::test]

@@ -15,7 +15,7 @@ pub(crate) fn from_numbers(mut number: impl FnMut() -> u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::surroundings::{Chance, SystemChance};
+    use crate::env::{Chance, SystemChance};
 
     #[test]
     fn ids_are_25_base36_characters_and_differ() {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::allocator::Allocator;
-use crate::brain::{Pace, run_brain};
 use crate::ca::Succession;
+use crate::env::Surroundings;
 use crate::orchestrator::{Orchestrator, Reaper};
+use crate::reconciler::{Pace, run_brain};
 use crate::scheduler::{Hearsay, Rebalancer, Scheduler};
 use crate::store::{Store, Turn};
-use crate::surroundings::Surroundings;
 use crate::timing::Timing;
 
 /// Runs the brains until `cancel`; returns when all of them have stopped. `turn` is shared with the control API, `hearsay` with

@@ -10,38 +10,56 @@ mod agent;
 mod allocator;
 pub mod api;
 pub mod backup;
-mod brain;
 pub mod ca;
+mod chunking;
 pub mod client;
 mod control;
 mod dispatcher;
+pub mod env;
 mod error;
 pub mod executor;
 mod id;
 mod images;
 #[cfg(test)]
-mod layers;
+mod import_tests;
 mod leader;
 mod logs;
-pub mod measures;
+pub mod metrics;
 pub mod model;
 pub mod node;
 mod orchestrator;
-mod parts;
 mod raft;
+mod reconciler;
 mod scheduler;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 mod store;
 mod streams;
-pub mod surroundings;
 pub mod timing;
 pub mod traces;
+pub mod transport;
 pub mod tunnel;
 mod usage;
-pub mod wire;
 
 pub use error::Error;
 
 /// The port of a manager.
 pub(crate) const DEFAULT_PORT: u16 = 2377;
+
+/// The earlier name of [`metrics`].
+#[deprecated(since = "0.2.0", note = "use `metrics`")]
+pub mod measures {
+    pub use crate::metrics::*;
+}
+
+/// The earlier name of [`env`].
+#[deprecated(since = "0.2.0", note = "use `env`")]
+pub mod surroundings {
+    pub use crate::env::*;
+}
+
+/// The earlier name of [`transport`].
+#[deprecated(since = "0.2.0", note = "use `transport`")]
+pub mod wire {
+    pub use crate::transport::*;
+}

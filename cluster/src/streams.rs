@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::surroundings::Clock;
+use crate::env::Clock;
 
 /// So long a reader may take to hear why its stream ends; a slower one just loses it.
 const LAST_WORDS: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ impl Streams {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::surroundings::SystemClock;
+    use crate::env::SystemClock;
 
     #[tokio::test]
     async fn nothing_runs_on_when_it_has_stopped() {

@@ -20,18 +20,17 @@
 
 mod auth;
 mod blocking;
+mod builder;
 mod config;
 mod digest;
 mod download;
-mod draft;
 mod environment;
-#[cfg(test)]
-mod hostile;
+mod export;
 mod load;
 mod manifest;
+mod peer_source;
 mod platform;
 mod policy;
-mod portable;
 mod pull;
 mod push;
 mod reference;
@@ -39,7 +38,6 @@ mod registries;
 mod registry;
 mod save;
 mod search;
-mod share;
 mod stage;
 mod store;
 mod unpack;
@@ -47,16 +45,17 @@ mod unpack;
 pub use auth::{
     AuthError, CredentialFiles, LoginOptions, LoginOutcome, LogoutOutcome, check_login, kept_login, login, logout,
 };
+pub use builder::Draft;
 pub use config::{HistoryEntry, ImageConfig};
 pub use digest::{Digest, ImageId};
 pub use download::download;
-pub use draft::Draft;
 pub use environment::Environment;
+pub use export::{ManifestSummary, manifest_of};
 pub use load::{LayoutDirectory, LoadError, Loaded, load};
 pub use manifest::{LAYERS_MAX, ManifestError};
+pub use peer_source::{OwnImage, made_for, own_images, pin, shared_blob};
 pub use platform::Platform;
 pub use policy::{PolicyError, PolicyFiles};
-pub use portable::{ManifestSummary, manifest_of};
 pub use pull::{
     LayerEvent, Neighbour, NoProgress, Progress, PullError, PullOptions, Pulled, Resolved, pull, remote_tags,
     resolve_digest,
@@ -70,6 +69,5 @@ pub use registry::{
 };
 pub use save::{SaveError, SavedImage, save};
 pub use search::search;
-pub use share::{OwnImage, made_for, own_images, pin, shared_blob};
 pub use store::{Edition, Image, ImageStore, ImageUser, Layer, Lease, Removed, StoreError};
 pub use unpack::UnpackError;

@@ -323,7 +323,7 @@ mod tests {
         for sound in [image, index] {
             parse(&sound).unwrap();
             let sound = serde_json::from_str(&sound).unwrap();
-            crate::hostile::each(&sound, |document| _ = parse(&document.to_string()));
+            skep_test_support::fuzz_json::each(&sound, |document| _ = parse(&document.to_string()));
         }
     }
 

@@ -430,7 +430,7 @@ mod tests {
         let ask = |text: &str| registries(text)?.endpoints(&"a.io/b/app:1".parse().unwrap());
         ask(&toml::to_string(&sound).unwrap()).unwrap();
         // Not all that JSON says can be said in TOML.
-        crate::hostile::each(&sound, |file| _ = toml::to_string(&file).map(|text| ask(&text)));
+        skep_test_support::fuzz_json::each(&sound, |file| _ = toml::to_string(&file).map(|text| ask(&text)));
     }
 
     #[test]

@@ -13,8 +13,8 @@ use tar::{Builder, EntryType, Header};
 use thiserror::Error;
 
 use crate::digest::{Digest, Hasher};
+use crate::export::Portable;
 use crate::load::{NAME_ANNOTATION, TAG_ANNOTATION, blob_name};
-use crate::portable::Portable;
 use crate::reference::Reference;
 use crate::store::{Holds, Image, ImageStore, IoContext, Lease, StoreError};
 
@@ -224,7 +224,7 @@ impl<W: Write> Archive<W> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::draft::Draft;
+    use crate::builder::Draft;
 
     /// Packs a layer anew, and clears up, before it takes anything.
     struct Busy<'a> {

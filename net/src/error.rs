@@ -115,7 +115,7 @@ pub enum Error {
     #[error("MAC address {mac} cannot be used on network {network}: container {container} has it; take another")]
     MacTaken {
         /// The address asked for.
-        mac: crate::ids::MacAddress,
+        mac: crate::model::ids::MacAddress,
         /// The network's name.
         network: String,
         /// The name of who has it.

@@ -35,8 +35,8 @@ use serde::Serialize;
 use skep_common::files::{self, Durability, FileError, FileLock};
 
 use crate::error::{Error, Result};
-use crate::ids::{NetworkId, SandboxId};
 use crate::model::Family;
+use crate::model::ids::{NetworkId, SandboxId};
 
 /// How long somebody waits for one who changes the networks of this machine: even much takes only seconds.
 const PATIENCE: Duration = Duration::from_secs(30);

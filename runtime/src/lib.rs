@@ -27,18 +27,12 @@ pub mod cdi;
 mod copy;
 mod docker_paths;
 mod error;
+mod error_chain;
 mod events;
 mod files;
-#[cfg(test)]
-#[path = "../../net/src/formats.rs"]
-mod formats;
-#[cfg(test)]
-#[path = "../../image/src/hostile.rs"]
-mod hostile_json;
-#[cfg(test)]
-#[path = "../../net/src/hostile.rs"]
-mod hostile_octets;
+mod follow;
 pub mod kernel;
+mod launch;
 mod lifecycle;
 mod logs;
 pub mod oci;
@@ -46,13 +40,15 @@ mod records;
 mod reexec;
 pub mod rootless;
 mod runtime;
-mod said;
 mod shim;
+mod shim_log;
 mod streams;
+mod watch;
 
 pub use copy::{Change, ChangeKind, Owner, PathStatus, Placement, archive_pipe, pack_here, unpack_here};
 pub use error::{Error, Result};
 pub use events::{Event, EventReader, Journal, Subject};
+pub use follow::{Follow, LOOK_AGAIN, Read};
 pub use lifecycle::create::Created;
 pub use lifecycle::remove::RemoveOptions;
 pub use lifecycle::start::StartOptions;
@@ -63,16 +59,15 @@ pub use logs::reader::{LogOptions, LogRead, LogReader};
 pub use logs::settings::LOG_DRIVERS;
 pub use records::details::{ContainerDetails, ContainerFiles};
 pub use records::list::ContainerSummary;
-pub use records::made_up_names::made_up_name;
+pub use records::name_generator::made_up_name;
 pub use records::roots::Roots;
 pub use records::volumes::{Volume, Volumes};
 pub use records::{config, state};
 pub use reexec::dispatch;
 pub use runtime::Runtime;
-pub use streams::ahead::{Ahead, Awaited};
 pub use streams::attach::Attach;
 pub use streams::codec::{Input, Output, OutputDecoder};
+pub use streams::early_attach::{Ahead, Awaited};
 pub use streams::exec::ExecOptions;
-pub use streams::follow::{Follow, LOOK_AGAIN, Read};
 pub use streams::session::{FarEnd, Peer, Session};
 pub use streams::stats::{InterfaceTraffic, StatsSample, TopRow, Traffic, UsageSample};

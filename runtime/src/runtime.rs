@@ -15,11 +15,12 @@ use skep_image::{ImageId, ImageStore, ImageUser};
 use skep_net::{Backend, Net, NetPaths};
 
 use crate::cdi::Devices;
-use crate::error::{DisplayChain, Error, Result};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::files::{self, FileLock};
 use crate::kernel::cgroup::{self, Hierarchy};
-use crate::lifecycle::docker_settings::address_pools;
 use crate::records::config::{ContainerRecord, MountPoint, MountType};
+use crate::records::docker_settings::address_pools;
 use crate::records::list::Kept;
 use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
 use crate::records::state::ContainerState;

@@ -32,7 +32,7 @@ async function look(page) {
   const press = (name, role = "link") => page.locator(`::-p-aria([name="${name}"][role="${role}"])`).click();
 
   await page.goto(address.href);
-  await seen("Everything runs as asked.");
+  await seen("All services are healthy.");
   assert.strictEqual(page.url(), `${address.origin}/`, "the token does not stay in the address");
 
   // Each view by its key, with what it is there for.

@@ -27,7 +27,7 @@ async function look(page) {
   const when = async (found) => (await page.waitForFunction(found, { timeout: 60_000 })).jsonValue();
   await page.goto(address);
   const shown = await when(
-    () => !document.querySelector("main").innerText.includes("Asking the managers") && performance.now(),
+    () => !document.querySelector("main").innerText.includes("Loading") && performance.now(),
   );
   const painted = await when(() => performance.getEntriesByName("first-contentful-paint")[0]?.startTime);
   return `${painted} ${shown}`;

@@ -15,20 +15,17 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
 
-mod answer;
 mod containers;
 mod failure;
 mod frames;
+#[cfg(test)]
+mod fuzz_tests;
 mod hijack;
-#[cfg(test)]
-mod hostile;
-#[cfg(test)]
-#[path = "../../../image/src/hostile.rs"]
-mod hostile_json;
 mod images;
+mod json_stream;
 mod networks;
 mod query;
-mod records;
+mod response;
 mod serve;
 mod swarm;
 mod system;

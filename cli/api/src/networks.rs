@@ -11,9 +11,9 @@ use skep_engine::networks::{ListNetworks, PruneNetworks, is_builtin, status};
 use skep_engine::{Error, ErrorKind};
 
 use crate::Node;
-use crate::answer::value;
 use crate::failure::{Failure, Result};
 use crate::query::{Body, Filtered, Flag, Query};
+use crate::response::value;
 use crate::version::Version;
 
 pub(crate) fn routes() -> Router<Node> {

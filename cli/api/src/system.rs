@@ -17,9 +17,9 @@ use skep_engine::logins::{Login, check_login};
 use skep_engine::{Error, ErrorKind};
 
 use crate::Node;
-use crate::answer::value;
 use crate::failure::{Failure, Result};
 use crate::query::Body;
+use crate::response::value;
 use crate::version::Version;
 
 const NO_PLUGINS: &str = "skep has no plugins: volumes mount by their options what the kernel knows, and devices come by the \

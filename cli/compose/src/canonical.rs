@@ -1,10 +1,10 @@
 //! One form for what may be written in several: the long syntaxes. What is merged, and what is read, has no other.
 
-use skep_common::words;
+use skep_common::shell_words;
 
+use crate::location::{Error, Place, Result};
 use crate::node::{Extent, Map, Mark, Node, Value};
-use crate::place::{Error, Place, Result};
-use crate::shorts;
+use crate::short_syntax;
 
 type Change = fn(Node) -> Result<Node>;
 
@@ -184,7 +184,7 @@ fn dependencies(node: Node) -> Result<Node> {
 
 fn command(node: Node) -> Result<Node> {
     let Some(text) = node.as_text() else { return Ok(node) };
-    let words = words::split(text).map_err(|words| Error::at(&node.place, words))?;
+    let words = shell_words::split(text).map_err(|words| Error::at(&node.place, words))?;
     let words = words.into_iter().map(|word| Node::text(&node.place, word)).collect();
     Ok(Node::new(&node.place, Value::List(words)))
 }
@@ -240,14 +240,14 @@ fn env_files(node: Node) -> Result<Node> {
 
 fn devices(node: Node) -> Result<Node> {
     each_item(node, |device| match device.as_text() {
-        Some(text) => Ok(shorts::device(&device.place, text)),
+        Some(text) => Ok(short_syntax::device(&device.place, text)),
         None => Ok(device),
     })
 }
 
 fn volumes(node: Node) -> Result<Node> {
     each_item(node, |mount| match mount.as_text() {
-        Some(text) => shorts::volume(&mount.place, text),
+        Some(text) => short_syntax::volume(&mount.place, text),
         None => fields(mount, &[("volume", |volume| fields(volume, &[("labels", texts)]))]),
     })
 }
@@ -260,8 +260,8 @@ fn ports(node: Node) -> Result<Node> {
         // Each port becomes six values.
         Extent::default().charge(Extent { values: 6 * ports.len(), ..Extent::default() }, &item.place)?;
         match item.as_text() {
-            Some(text) => ports.extend(shorts::ports(&item.place, text)?),
-            None if item.text_of("target").contains('-') => ports.extend(shorts::port_range(&item)?),
+            Some(text) => ports.extend(short_syntax::ports(&item.place, text)?),
+            None if item.text_of("target").contains('-') => ports.extend(short_syntax::port_range(&item)?),
             None => ports.push(item),
         }
     }

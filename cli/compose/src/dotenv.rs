@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::interpolate::Interpolation;
+use crate::location::{Error, Place, Result, Warning};
 use crate::node::Extent;
-use crate::place::{Error, Place, Result, Warning};
 use crate::{Environment, text};
 
 const NO_STATEMENT: &str = "the line is no NAME=VALUE";

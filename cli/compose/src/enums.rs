@@ -1,7 +1,7 @@
 //! Validates the keys of a service that take one of a fixed set of words, which the model keeps as text.
 
+use crate::location::{Error, Result};
 use crate::node::{Node, Value};
-use crate::place::{Error, Result};
 
 const ORDERS: &[&str] = &["start-first", "stop-first"];
 const FAILURE_ACTIONS: &[&str] = &["continue", "pause", "rollback"];

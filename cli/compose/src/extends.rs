@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use crate::load::Loader;
+use crate::location::{Error, Result};
 use crate::node::Node;
 use crate::paths::Base;
-use crate::place::{Error, Result};
 use crate::{Environment, merge};
 
 /// The services of each file that was needed, by name. A resolved service replaces its definition.

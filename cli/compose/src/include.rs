@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use crate::load::{Loader, read_env_files};
+use crate::location::{Error, Result};
 use crate::node::{Entry, Map, Node, Value};
 use crate::paths::Base;
-use crate::place::{Error, Result};
 use crate::{Environment, merge};
 
 /// The sections that an included project contributes.

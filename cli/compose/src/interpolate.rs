@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::Environment;
+use crate::location::{Error, Place, Result, Warning};
 use crate::node::{BYTES_MAX, Node, Value};
-use crate::place::{Error, Place, Result, Warning};
 
 /// How deep words may stand in for each other.
 const DEPTH_MAX: usize = 32;

@@ -19,17 +19,17 @@ mod extends;
 mod include;
 mod interpolate;
 mod load;
+mod location;
 mod merge;
 pub mod model;
 mod node;
 mod order;
 mod output;
 mod paths;
-mod place;
 mod project;
 mod pulls;
 mod read;
-mod shorts;
+mod short_syntax;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -38,7 +38,7 @@ mod yaml;
 
 pub use crate::text::decode;
 pub use load::{Loaded, Request, complete, load};
-pub use place::{Error, Place, Result, Warning};
+pub use location::{Error, Place, Result, Warning};
 pub use project::{DEFAULT_NETWORK, Project, Source, is_name, restarts_with};
 pub use pulls::ImagePolicy;
 

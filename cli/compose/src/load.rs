@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use crate::include::{self, Includes};
 use crate::interpolate::Interpolation;
+use crate::location::{Error, Result, Warning};
 use crate::node::{Entry, Extent, Map, Node, Value};
 use crate::paths::Base;
-use crate::place::{Error, Result, Warning};
 use crate::project::{self, Project};
-use crate::{Environment, canonical, dotenv, merge, shorts, yaml};
+use crate::{Environment, canonical, dotenv, merge, short_syntax, yaml};
 
 /// The file beside a project whose variables complete its texts.
 const ENV_FILE: &str = ".env";
@@ -187,7 +187,7 @@ impl Loader<'_> {
         for document in &mut documents {
             if !self.request.is_raw {
                 self.warnings.extend(Interpolation::document(environment, document)?);
-                self.warnings.extend(shorts::unknown_volume_options(document));
+                self.warnings.extend(short_syntax::unknown_volume_options(document));
             }
             canonical::document(document)?;
             base.document(document);

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use skep_common::mount_point;
 
+use crate::location::{Error, Result};
 use crate::node::{Map, Mark, Node, Value};
-use crate::place::{Error, Result};
 
 /// Sets one value over another. `path` leads to them from the top.
 ///

@@ -1,6 +1,6 @@
 //! A document as a tree that remembers where everything was written.
 
-use crate::place::{Error, Place};
+use crate::location::{Error, Place};
 
 /// One value, with all below it.
 #[derive(Debug, Clone, Default)]

@@ -4,8 +4,8 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::Project;
+use crate::location::{Error, Result};
 use crate::node::Node;
-use crate::place::{Error, Result};
 use crate::read;
 
 /// Keys whose values are the user's own words: they stay as they are, empty or not.

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::location::{Error, Place, Result, Warning};
 use crate::model::{Blob, Condition, Dependency, Model, Network, Service, Volume};
 use crate::node::Node;
-use crate::place::{Error, Place, Result, Warning};
 use crate::{Environment, ImagePolicy, Request, dotenv, load, order, output, read};
 
 /// The network of services that name none.

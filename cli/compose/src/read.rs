@@ -5,8 +5,8 @@ use serde::de::value::StrDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error as _, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use serde::forward_to_deserialize_any;
 
+use crate::location::{Error, Result};
 use crate::node::{Entry, Node, Value};
-use crate::place::{Error, Result};
 
 /// Reads a value of a type.
 ///

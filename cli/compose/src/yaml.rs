@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput, Tag};
 
+use crate::location::{Error, Place, Result};
 use crate::node::{Entry, Extent, Map, Mark, Node, Value};
-use crate::place::{Error, Place, Result};
 use crate::text;
 
 /// How deep values may be within others.

@@ -89,9 +89,9 @@ export async function replaceTasks(service) {
 
 export async function step(service, name) {
   const isBack = name === "roll_back";
-  const words = isBack ? "It becomes what it was before its last change." : "The rest of its tasks are updated, too.";
-  const title = isBack ? `Roll back ${service.name}?` : `Go on with the update of ${service.name}?`;
-  if (await ask(title, words, isBack ? "Roll back" : "Go on"))
+  const words = isBack ? "The service returns to its previous spec." : "The rest of its tasks are updated, too.";
+  const title = isBack ? `Roll back ${service.name}?` : `Promote the canary of ${service.name}?`;
+  if (await ask(title, words, isBack ? "Roll back" : "Promote"))
     await post(`/services/${service.id}/step`, { step: name });
 }
 

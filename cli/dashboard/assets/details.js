@@ -41,7 +41,7 @@ export function service(id, part) {
   const can = buttons([
     ["Scale", (service) => service.replicas != null && !service.autoscaled, scale],
     ["Replace tasks", () => true, replaceTasks],
-    ["Go on", (service) => service.update === "canary", (service) => step(service, "promote")],
+    ["Promote", (service) => service.update === "canary", (service) => step(service, "promote")],
     [
       "Roll back",
       (service) => service.hasPrevious && !service.update.startsWith("rollback_started"),
@@ -95,10 +95,10 @@ export function service(id, part) {
     );
     text(update.lastElementChild, service.updateMessage);
     known.update([
-      ["Trouble", stands.reason !== service.updateMessage && stands.reason],
+      ["Problem", stands.reason !== service.updateMessage && stands.reason],
       [
         "Tasks",
-        `${stands.running} of ${stands.wanted} running${service.autoscaled ? ", as many as its load takes" : ""}`,
+        `${stands.running} of ${stands.wanted} running${service.autoscaled ? ", autoscaled" : ""}`,
       ],
       ["Image", service.image],
       ["Mode", service.mode],
@@ -165,7 +165,7 @@ export function node(id) {
     cpu.update(load.cpu, cpus, `${processors(load.cpu)} of ${Math.round(cpus / 100)}`);
     used.update(load.memoryMib, memories, `${memory(load.memoryMib)} of ${memory(memories)}`);
     known.update([
-      ["Trouble", node.trouble],
+      ["Problem", node.trouble],
       ["Role", node.leads ? "manager, leads" : node.role],
       ["Address", node.address],
       ["Version", node.version],
@@ -205,10 +205,10 @@ export function task(id, part) {
     top.name = nameOf(task);
     top.update(top.name, toneOf(task), task.health === "unhealthy" ? "unhealthy" : task.state);
     known.update([
-      ["Trouble", task.trouble],
+      ["Problem", task.trouble],
       ["Node", task.node ? [[nodeName(task.node), `#/nodes/${task.node}`]] : ""],
       ["Image", task.image],
-      ["So for", ago(task.since)],
+      ["Since", ago(task.since)],
       ["Id", id],
     ]);
   };

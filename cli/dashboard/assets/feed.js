@@ -66,7 +66,7 @@ export function follow(changed) {
       // A browser asks again by itself, unless it was refused.
       const isRefused = source.readyState === EventSource.CLOSED;
       swarm.trouble = isRefused
-        ? "Open the whole address that “skep dashboard” has printed: each start makes another token."
+        ? "Open the full URL that “skep dashboard” printed. The token changes at each start."
         : "The dashboard does not answer.";
       changed(undefined);
     });
@@ -174,10 +174,10 @@ export function standing(service) {
   if (service.trouble) return stands("bad", "stuck", service.trouble);
   if (service.update === "updating") return stands("busy", "updating", service.updateMessage);
   if (service.update === "rollback_started") return stands("busy", "rolling back", service.updateMessage);
-  if (service.update === "canary") return stands("warn", "canary waits", service.updateMessage);
+  if (service.update === "canary") return stands("warn", "canary awaits promotion", service.updateMessage);
   if (service.update.endsWith("paused")) return stands("bad", "update paused", service.updateMessage);
   if (isJob)
-    return running ? stands("busy", "at work") : stands("idle", service.mode === "cron" ? "scheduled" : "done");
+    return running ? stands("busy", "in progress") : stands("idle", service.mode === "cron" ? "scheduled" : "done");
   if (running >= wanted) return wanted ? stands("good", "running") : stands("idle", "no tasks");
   const reason = alive.find((task) => task.trouble && !isRunning(task))?.trouble ?? lastFailure(tasks);
   return reason ? stands(running ? "warn" : "bad", running ? "degraded" : "down", reason) : stands("busy", "starting");

@@ -63,7 +63,7 @@ export const services = () =>
     texts: (service) => [service.name, service.image, service.stack, standing(service).word],
     columns: SERVICE_COLUMNS(),
     address: (service) => `#/services/${service.id}`,
-    empty: "No service is called so. They are made by “skep service create” and “skep stack deploy”.",
+    empty: "No matching services. Create one with “skep service create” or “skep stack deploy”.",
   });
 
 export function nodeState(node) {
@@ -81,14 +81,14 @@ export const nodes = () =>
     columns: [
       { title: "Name", sort: (node) => node.name, say: (node) => nodeName(node.id) },
       stateColumn("State", nodeState, (node) => RANK[nodeState(node)[0]]),
-      { title: "Role", sort: (node) => node.role, say: (node) => (node.leads ? "leads the managers" : node.role) },
+      { title: "Role", sort: (node) => node.role, say: (node) => (node.leads ? "leader" : node.role) },
       { title: "Tasks", kind: "number", sort: (node) => -tasksOf(node), say: (node) => tasksOf(node) },
       ...loadColumns(true),
       { title: "Address", sort: (node) => node.address, say: (node) => node.address },
       { title: "Version", sort: (node) => node.version, say: (node) => node.version },
     ],
     address: (node) => `#/nodes/${node.id}`,
-    empty: "No node is called so. “skep swarm join-token worker” says how one joins.",
+    empty: "No matching nodes. “skep swarm join-token worker” shows how to add one.",
   });
 
 function tasksOf(node) {
@@ -129,14 +129,14 @@ export const networks = () =>
           [
             network.ingress && "published ports",
             network.internal && "internal",
-            network.attachable && "open to containers",
+            network.attachable && "attachable",
           ]
             .filter(Boolean)
             .join(", "),
       },
       { title: "Services", kind: "wide", make: () => linksTo(servicesOn) },
     ],
-    empty: "No network is called so. “skep network create --driver overlay” makes one.",
+    empty: "No matching networks. Create one with “skep network create --driver overlay”.",
   });
 
 export const stacks = () =>
@@ -160,7 +160,7 @@ export const stacks = () =>
       },
       { title: "Services", kind: "wide", make: () => linksTo(({ services }) => services) },
     ],
-    empty: "No stack is called so. “skep stack deploy -c compose.yaml NAME” makes one of a Compose file.",
+    empty: "No matching stacks. Deploy one with “skep stack deploy -c compose.yaml NAME”.",
   });
 
 /** A stack stands as that of its services that is worst off. */
@@ -230,5 +230,5 @@ export const taskColumns = (name, place) => [
   },
   place,
   { title: "Image", sort: (task) => task.image, say: (task) => task.image },
-  { title: "What is wrong", kind: "wide", say: (task) => task.trouble },
+  { title: "Error", kind: "wide", say: (task) => task.trouble },
 ];

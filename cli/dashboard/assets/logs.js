@@ -11,7 +11,7 @@ const CONTROLS = /\x1b\[[0-9;?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|[\
 
 export function logs(id, isOfService) {
   const lines = h("div", { class: "said", role: "log", "aria-label": "Output", "aria-live": "off", tabindex: 0 });
-  const none = h("p", { class: "empty" }, "It has said nothing yet.");
+  const none = h("p", { class: "empty" }, "No output yet.");
   const state = h("span", { class: "dim", role: "status" }, "Following");
   const wraps = h("input", {
     type: "checkbox",
@@ -74,10 +74,10 @@ export function logs(id, isOfService) {
   });
   source.addEventListener("end", () => {
     source.close();
-    text(state, "That is all: it has ended");
+    text(state, "End of log");
   });
   source.addEventListener("error", () => {
-    text(state, hasAnswered ? "Lost, asking again" : "Its output cannot be had");
+    text(state, hasAnswered ? "Disconnected, retrying" : "Logs unavailable");
     attribute(state, "class", "dim");
   });
   return { element, close: () => source.close() };

@@ -52,7 +52,7 @@ function update(changed) {
     return;
   }
   const { manager, version, mayChange } = swarm.about;
-  text(document.getElementById("about"), `${manager}, skep ${version}${mayChange ? "" : ", only shows"}`);
+  text(document.getElementById("about"), `${manager}, skep ${version}${mayChange ? "" : ", read-only"}`);
   for (const link of links) {
     const count = link.querySelector(".count");
     const kind = link.dataset.view;

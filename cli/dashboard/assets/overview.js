@@ -10,17 +10,17 @@ const ORDER = { bad: 0, warn: 1, busy: 2 };
 export function overview() {
   const stats = {
     tasks: stat("Tasks running", "#/services"),
-    services: stat("Services as asked", "#/services"),
+    services: stat("Healthy services", "#/services"),
     nodes: stat("Nodes ready", "#/nodes"),
     cpu: stat("CPU", "#/nodes", "cpu"),
     memory: stat("Memory", "#/nodes", "memory"),
   };
   const news = h("ul", { class: "news" });
-  const calm = h("p", { class: "calm" }, mark("good", "Everything runs as asked."));
+  const calm = h("p", { class: "calm" }, mark("good", "All services are healthy."));
   const begin = h(
     "div",
     { class: "empty" },
-    "No service yet. Make one on a manager:",
+    "No service yet. Create one on a manager:",
     h("code", {}, "skep service create --name web -p 80:80 nginx"),
   );
   const places = h("ul", { class: "places" });
@@ -32,16 +32,16 @@ export function overview() {
     h("h1", { class: "unseen" }, "Overview"),
     h(
       "section",
-      { class: "stats", "aria-label": "In numbers" },
+      { class: "stats", "aria-label": "Summary" },
       Object.values(stats).map((stat) => stat.element),
     ),
     h(
       "div",
       {},
-      h("section", {}, h("h2", {}, "Now"), calm, news, begin),
+      h("section", {}, h("h2", {}, "Problems"), calm, news, begin),
       h("section", {}, h("h2", {}, "Where tasks run", states), places),
     ),
-    h("section", {}, h("h2", {}, "Lately", h("a", { href: "#/events" }, "All events")), events.element),
+    h("section", {}, h("h2", {}, "Recent events", h("a", { href: "#/events" }, "All events")), events.element),
   );
 
   const load = () => {
@@ -147,7 +147,7 @@ function stat(name, address, part) {
 function ofNode(node) {
   const line = { id: node.id, name: node.name, address: `#/nodes/${node.id}`, reason: node.trouble };
   if (node.state !== "ready") return [{ ...line, tone: "bad", word: node.state }];
-  if (node.trouble) return [{ ...line, tone: "warn", word: "in trouble" }];
+  if (node.trouble) return [{ ...line, tone: "warn", word: "has a problem" }];
   if (node.availability !== "active")
     return [
       {
@@ -161,7 +161,7 @@ function ofNode(node) {
 }
 
 function ofService(service, { tone, word, reason, running, wanted, updated }) {
-  const isUpdate = word === "updating" || word === "rolling back" || word === "canary waits";
+  const isUpdate = word === "updating" || word === "rolling back" || word === "canary awaits promotion";
   const [part, said] = isUpdate ? [updated, "updated"] : [running, "running"];
   return {
     id: service.id,

@@ -113,7 +113,7 @@ export function shell(id) {
     own.onmessage = ({ data }) => {
       if (typeof data !== "string") return screen.write(new Uint8Array(data));
       const said = JSON.parse(data);
-      end = said.failed ? `It cannot be had: ${said.failed}` : `The shell has ended with code ${said.ended}`;
+      end = said.failed ? `Cannot open a shell: ${said.failed}` : `The shell has ended with code ${said.ended}`;
     };
     own.onclose = () => {
       if (socket !== own) return;

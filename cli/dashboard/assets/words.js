@@ -71,20 +71,20 @@ export function happened({ Type: kind, Action: action, Actor: { Attributes: said
     case "container oom":
       return ["bad", name, `ran out of memory${at}`];
     case "service converge":
-      return ["good", name, `runs as asked, after ${said.seconds} s`];
+      return ["good", name, `converged after ${said.seconds} s`];
     case "service create":
     case "node create":
     case "network create":
     case "secret create":
     case "config create":
-      return ["busy", name, kind === "node" ? "joined as a node" : `was made, a ${kind}`];
+      return ["busy", name, kind === "node" ? "joined as a node" : `${kind} created`];
   }
   if (kind === "notice") return ["warn", "", action];
   if (kind === "container")
     return [action.includes("un") ? "bad" : "good", name, `is ${action.split(": ")[1] ?? action}${at}`];
   if (kind === "task")
     return [["rejected", "orphaned", "missed"].includes(action) ? "bad" : "idle", name, `${action}${at}${because}`];
-  if (action === "remove") return ["idle", name, `was removed, a ${kind}`];
+  if (action === "remove") return ["idle", name, `${kind} removed`];
   const image = images(said["image.old"], said["image.new"]);
   const changes = [
     image && `image ${image}`,

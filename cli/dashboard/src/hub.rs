@@ -21,7 +21,7 @@ use tokio::sync::{Notify, broadcast};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::event;
-use crate::picture::{About, News, Picture};
+use crate::snapshot::{About, News, Picture};
 
 /// How long changes are collected before pages are told: nobody reads faster.
 const BEAT: Duration = Duration::from_millis(250);

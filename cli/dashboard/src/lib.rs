@@ -19,8 +19,8 @@ mod failure;
 mod guard;
 mod hub;
 mod logs;
-mod picture;
 mod shell;
+mod snapshot;
 
 pub use certificate::{Certificate, CertificateError};
 pub use guard::Token;

@@ -9,10 +9,10 @@ use skep_cluster::api::{ResourceUnits, Resources};
 use skep_common::files::{self, Durability};
 
 use crate::ErrorKind;
+use crate::convert::generic_resources;
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
-use crate::services::generic;
 
 /// The file below ROOT.
 const FILE: &str = "advertised.json";
@@ -58,7 +58,7 @@ impl Told {
             self.labels.clone_from(labels);
         }
         if let Some(resources) = &given.generic_resources {
-            let resources = generic::advertised(resources)?;
+            let resources = generic_resources::advertised(resources)?;
             self.counted = resources.generic;
             self.named = resources.named.into_iter().map(|(kind, units)| (kind, units.names)).collect();
         }

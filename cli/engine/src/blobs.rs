@@ -1,6 +1,7 @@
 //! Secrets and configs of the swarm: make, look at, list, change, take back, remove. What a secret holds goes in and never
 //! comes out.
 
+use crate::convert::template::LOOKUPS;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -12,12 +13,12 @@ pub use skep_cluster::model::BlobKind;
 use skep_cluster::model::blob_references;
 use skep_common::names::natural_order;
 
+use crate::client::Swarm;
 use crate::docker::blob::{self as docker, ContentVersion, Data};
 use crate::docker::mount::Driver;
 use crate::docker::{refuse, refuse_all};
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::swarm::Swarm;
 use crate::template::{self, Lookup};
 use crate::time::{rfc3339, timestamp};
 
@@ -211,9 +212,6 @@ fn annotations(spec: &docker::BlobSpec) -> Annotations {
 fn template_driver(spec: &docker::BlobSpec) -> String {
     spec.templating.as_ref().and_then(|driver| driver.name.clone()).unwrap_or_default()
 }
-
-/// Functions of a template of a secret or a config: what the task has of each kind, by the names that the task knows.
-pub(crate) const LOOKUPS: [&str; 3] = ["secret", "config", "env"];
 
 /// What the swarm is asked for.
 ///

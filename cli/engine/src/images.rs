@@ -3,12 +3,13 @@
 mod archive;
 mod build;
 mod buildkit;
+mod commit;
 pub(crate) mod compressed;
 mod distribution;
 mod dockerfile;
 mod history;
+pub(crate) mod layer_usage;
 mod list;
-mod make;
 mod manifests;
 mod registry;
 pub mod words;
@@ -24,22 +25,22 @@ use skep_runtime::{Runtime, Subject};
 
 pub use self::archive::{LoadImages, SaveImages};
 pub use self::build::{BuildImage, BuildStreams};
-pub use self::buildkit::{
-    BuildKit, BuildNews, BuildPlace, BuildRelay, BuildResult, BuildSecret, BuildSession, BuildStep, BuildTarget,
-    StepCount, StepOutput,
-};
+pub use self::commit::{CommitContainer, ImportImage};
 pub use self::distribution::Distribution;
 pub use self::list::ListImages;
-pub use self::make::{CommitContainer, ImportImage};
 pub use self::registry::SearchImages;
 use crate::blocking::aside;
-use crate::containers::inspect::set;
+use crate::convert::container::set;
 use crate::docker::create::HealthConfig;
 use crate::docker::image as docker;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::time::{moment, rfc3339};
+pub use skep_buildkit::{
+    BuildKit, BuildNews, BuildPlace, BuildRelay, BuildResult, BuildSecret, BuildSession, BuildStep, BuildTarget,
+    StepCount, StepOutput,
+};
 
 /// When the image of a container that is to be made is pulled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -12,6 +12,7 @@ use skep_runtime::state::Status;
 use skep_runtime::{LOG_DRIVERS, Runtime};
 
 pub use self::daemon::daemon_version;
+use crate::convert::ca::told;
 use crate::docker::API_VERSION;
 use crate::docker::info::Component;
 use crate::docker::info::{DiscoveredDevice, Info, Peer, SwarmInfo, Version};
@@ -19,7 +20,6 @@ use crate::docker::swarm as docker_swarm;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 use crate::host;
-use crate::swarm::root::told;
 use crate::{DOCKER_VERSION, VERSION};
 
 impl Engine {

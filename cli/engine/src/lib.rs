@@ -20,12 +20,11 @@
 mod advertised;
 pub mod agent;
 pub mod blobs;
-mod blocking;
+mod client;
 pub mod compose;
 pub mod containers;
-pub mod docker;
+mod convert;
 mod engine;
-pub mod error;
 pub mod events;
 mod executor;
 pub mod filters;
@@ -39,6 +38,7 @@ pub mod mount;
 pub mod networks;
 pub mod nodes;
 mod ports;
+mod reconnect;
 pub mod release;
 pub mod services;
 pub mod stacks;
@@ -52,8 +52,11 @@ pub mod volumes;
 pub use blocking::spawn_blocking;
 pub use engine::Engine;
 pub use error::{Error, Result};
+use skep_base::blocking;
+pub use skep_base::error;
 pub use skep_cluster::traces::TRACED;
 pub use skep_common::{ErrorKind, template};
+pub use skep_docker_types as docker;
 
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

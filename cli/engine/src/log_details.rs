@@ -7,9 +7,9 @@ use skep_cluster::api::GetTaskRequest;
 use skep_cluster::model::Task;
 use skep_runtime::log_attributes;
 
+use crate::client::Swarm;
+use crate::convert::task_to_container;
 use crate::error::Result;
-use crate::executor;
-use crate::swarm::Swarm;
 
 /// By name.
 pub type LogDetails = BTreeMap<String, String>;
@@ -45,7 +45,7 @@ impl Swarm {
         let found = self.client().get_task(GetTaskRequest { r#ref: task.to_owned() }).await?;
         let task = Task::from(found.task.unwrap_or_default());
         let options = task.log_driver().map(|driver| driver.options.clone()).unwrap_or_default();
-        Ok(log_attributes(&options, &executor::labels(&task), &task.spec.container.env)?)
+        Ok(log_attributes(&options, &task_to_container::labels(&task), &task.spec.container.env)?)
     }
 }
 

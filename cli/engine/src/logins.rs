@@ -9,8 +9,8 @@ use skep_cluster::api::{BlobKind, UpdateBlobRequest};
 use skep_image::{AuthError, CredentialFiles, Credentials, Environment, LoginOptions, PullError};
 
 use crate::ErrorKind;
+use crate::client::Swarm;
 use crate::error::Result;
-use crate::swarm::Swarm;
 
 /// Somebody who logs in.
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -1,13 +1,11 @@
 //! Networks, of this machine and of the swarm alike: create, inspect, list, remove, prune.
 
-mod connect;
-mod examine;
+mod diagnose;
 mod list;
 mod remove;
-mod services;
-mod shape;
 mod status;
 
+use crate::convert::network;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -19,14 +17,14 @@ use skep_cluster::api::{
 };
 use skep_net::{Ipv6Pool, NetworkDefinition, NetworkDriver, NetworkSpec, NetworkView};
 
-pub use self::connect::Joining;
-pub use self::examine::Examined;
+pub use self::diagnose::Examined;
 pub use self::list::{ListNetworks, ListedNetworks, is_builtin};
 pub use self::remove::{PruneNetworks, PrunedNetworks};
-pub(crate) use self::shape::{BRIDGE_OPTION, VXLAN_OPTION};
 pub use self::status::{Status, status};
 use crate::ErrorKind;
 use crate::blocking::aside;
+pub use crate::containers::connect::Joining;
+pub(crate) use crate::convert::network::{BRIDGE_OPTION, VXLAN_OPTION};
 use crate::docker::network::{CreateRequest, IpamConfig as IpamPool, Network};
 use crate::docker::{refuse, refuse_all};
 use crate::engine::Engine;
@@ -51,7 +49,7 @@ impl Engine {
             own.is_some_and(|network| network.name == name && network.has_names())
         } else {
             let asked = tokio::time::timeout(NAME_PATIENCE, self.ask_about(name.to_owned())).await;
-            matches!(asked, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| of_swarm(it).name == name))
+            matches!(asked, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::listed(it).name == name))
         };
         match is_taken {
             true => Err(Error::conflict(format!("network with name {name} already exists"))),
@@ -158,10 +156,10 @@ impl Engine {
             Some(view)
                 if is_own(&view) && view.definition.as_ref().is_some_and(|network| is_certain(network, name)) =>
             {
-                Ok(Some(shape::of_machine(&view)))
+                Ok(Some(network::of_machine(&view)))
             }
             _ if self.is_in_swarm() => Ok(None),
-            Some(view) => Ok(Some(shape::of_machine(&view))),
+            Some(view) => Ok(Some(network::of_machine(&view))),
             None => Err(not_found(name)),
         }
     }
@@ -172,13 +170,13 @@ impl Engine {
     /// As [`Self::inspect_network`].
     pub async fn inspect_overlay(&self, name: &str) -> Result<Network> {
         match self.meant_network(name).await {
-            Ok(Meant::Machines(view)) => Ok(shape::of_machine(&view)),
+            Ok(Meant::Machines(view)) => Ok(network::of_machine(&view)),
             Ok(Meant::Swarms(answer)) => {
                 let id = answer.network.as_ref().map_or("", |network| &network.id);
-                Ok(shape::of_swarm(&answer, self.view(id).await?.as_ref()))
+                Ok(network::of_swarm(&answer, self.view(id).await?.as_ref()))
             }
             // A worker cannot ask, but knows what it carries.
-            Err(error) => self.view(name).await?.map(|view| shape::of_machine(&view)).ok_or(error),
+            Err(error) => self.view(name).await?.map(|view| network::of_machine(&view)).ok_or(error),
         }
     }
 
@@ -287,16 +285,11 @@ fn has_name(view: &NetworkView, name: &str) -> bool {
 
 fn is_called(answer: &GetNetworkResponse, name: &str) -> bool {
     let Some(network) = &answer.network else { return false };
-    network.id == name || of_swarm(network).name == name
+    network.id == name || network::listed(network).name == name
 }
 
 fn not_found(name: &str) -> Error {
     Error::not_found(format!("network {name} not found"))
-}
-
-/// One of the swarm's networks, as a list shows it.
-pub(crate) fn of_swarm(network: &skep_cluster::api::Network) -> Network {
-    shape::listed(network)
 }
 
 /// Refuses what skep's networks do not have, where it is asked for.

@@ -10,13 +10,13 @@ use skep_cluster::api::{
 use skep_common::names::natural_order;
 
 use crate::ErrorKind;
+use crate::client::{Role, Swarm};
+use crate::convert::ca::tls_info;
+use crate::convert::enum_names::Word;
+use crate::convert::generic_resources;
 use crate::docker::{node as docker, refuse_all, service as docker_service};
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::services::generic;
-use crate::services::words::Word;
-use crate::swarm::root::tls_info;
-use crate::swarm::{Role, Swarm};
 use crate::time::{rfc3339, timestamp};
 
 /// How often a change may meet somebody else's.
@@ -78,7 +78,7 @@ impl NodeChange {
     /// # Errors
     /// [`ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        self.availability.as_deref().map(crate::swarm::availability).transpose()?;
+        self.availability.as_deref().map(crate::convert::enum_names::availability).transpose()?;
         self.role.as_deref().map(role).transpose()?;
         Ok(())
     }
@@ -224,7 +224,7 @@ fn shape(node: &Node, root: &RootCa) -> docker::Node {
             resources: docker::Resources {
                 nano_cpus: Some(resources.nano_cpus),
                 memory_bytes: Some(resources.memory_bytes),
-                generic_resources: generic::shown(&resources),
+                generic_resources: generic_resources::shown(&resources),
             },
             engine: docker::EngineDescription {
                 engine_version: Some(description.engine_version),
@@ -273,7 +273,9 @@ fn spec(request: &docker::NodeSpec) -> Result<NodeSpec> {
     annotations.name = request.name.clone().unwrap_or_default();
     annotations.labels = request.labels.clone().unwrap_or_default();
     spec.set_desired_role(role(request.role.as_deref().unwrap_or_default())?);
-    spec.set_availability(crate::swarm::availability(request.availability.as_deref().unwrap_or_default())?);
+    spec.set_availability(crate::convert::enum_names::availability(
+        request.availability.as_deref().unwrap_or_default(),
+    )?);
     Ok(spec)
 }
 

@@ -6,7 +6,6 @@
 // These comments are the help that users read, brackets and all.
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, rustdoc::bare_urls)]
 
-mod absent;
 pub(crate) mod blob;
 pub(crate) mod block;
 pub(crate) mod build;
@@ -24,6 +23,7 @@ pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
+mod unsupported;
 pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod volume;
@@ -62,13 +62,34 @@ pub(crate) struct Cli<C: Subcommand = Command> {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Global {
     /// Directory of what survives a reboot
-    #[arg(long, global = true, env = "SKEP_ROOT", default_value = "/var/lib/skep", value_name = "directory")]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global Options",
+        env = "SKEP_ROOT",
+        default_value = "/var/lib/skep",
+        value_name = "directory"
+    )]
     pub root: PathBuf,
     /// Directory of live state
-    #[arg(long, global = true, env = "SKEP_RUN_ROOT", default_value = "/run/skep", value_name = "directory")]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global Options",
+        env = "SKEP_RUN_ROOT",
+        default_value = "/run/skep",
+        value_name = "directory"
+    )]
     pub run_root: PathBuf,
     /// Cgroup below which the containers' cgroups are made
-    #[arg(long, global = true, env = "SKEP_CGROUP_PARENT", default_value = "/skep", value_name = "string")]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global Options",
+        env = "SKEP_CGROUP_PARENT",
+        default_value = "/skep",
+        value_name = "string"
+    )]
     pub cgroup_parent: String,
 }
 

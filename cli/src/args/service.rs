@@ -1,7 +1,7 @@
 //! Flags of `service …`; those of `service update` are in [`super::update`].
 
 use clap::{Args, Subcommand};
-use skep_common::{duration, human, limits, words};
+use skep_common::{duration, human, limits, shell_words};
 use skep_engine::docker::create::Ulimit;
 use skep_engine::docker::service::{Dependency, FileReference, PortConfig, Preference};
 use skep_engine::mount::MountSpec;
@@ -200,7 +200,7 @@ pub(crate) struct Common {
     #[arg(long, value_name = "string")]
     pub endpoint_mode: Option<String>,
     /// Overwrite the default ENTRYPOINT of the image
-    #[arg(long, value_name = "command", value_parser = words::split)]
+    #[arg(long, value_name = "command", value_parser = shell_words::split)]
     pub entrypoint: Option<Words>,
     /// `--health-*`
     #[command(flatten)]

@@ -29,7 +29,7 @@ pub(crate) enum Command {
     /// Go on with this manager alone after most of the others were lost
     Recover(Recover),
     /// Save the state of the swarm, and restore it
-    #[command(subcommand)]
+    #[command(subcommand, override_usage = "COMMAND")]
     Snapshot(Snapshot),
     /// Unlock swarm
     Unlock(Unlock),

@@ -1,7 +1,7 @@
 //! Flags of `service update`.
 
 use clap::Args;
-use skep_common::words;
+use skep_common::shell_words;
 use skep_engine::docker::create::Ulimit;
 use skep_engine::docker::service::{FileReference, Preference};
 use skep_engine::mount::MountSpec;
@@ -21,7 +21,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "list")]
     pub after_rm: Vec<String>,
     /// Service command args
-    #[arg(long, value_name = "command", value_parser = words::split)]
+    #[arg(long, value_name = "command", value_parser = shell_words::split)]
     pub args: Option<Words>,
     /// Add or update a config file on a service
     #[arg(long, value_name = "config", value_parser = blob::config)]

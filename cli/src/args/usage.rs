@@ -13,7 +13,7 @@ use skep_common::suggest::closest;
 
 use super::oci::Oci;
 use super::update::Update;
-use super::{Cli, Frequent, absent};
+use super::{Cli, Frequent, unsupported};
 
 /// What to print instead of running a command.
 #[derive(Debug, PartialEq, Eq)]
@@ -151,7 +151,8 @@ fn bend_argument(argument: Arg) -> Arg {
 }
 
 fn boolean(text: &str) -> Result<bool, String> {
-    crate::parse::csv::boolean(text).ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax"))
+    crate::parse::csv::boolean(text)
+        .ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax (expected true or false)"))
 }
 
 fn own_usage(command: &mut Command) -> Option<String> {
@@ -221,7 +222,7 @@ fn refusal(tree: &Command, words: &[OsString], error: &clap::Error) -> Refusal {
         }
     }
     let unknown = format!("{path} {}", context(error, ContextKind::InvalidSubcommand));
-    if let Some(reason) = unknown.strip_prefix("skep ").and_then(absent::command) {
+    if let Some(reason) = unknown.strip_prefix("skep ").and_then(unsupported::command) {
         return Refusal { message: format!("skep: there is no {unknown}: {reason}\n"), asked_for: false, code: 1 };
     }
     let usage = own_usage(&mut command.clone()).unwrap_or_default();
@@ -310,7 +311,7 @@ fn wording(command: &Command, path: &str, error: &clap::Error) -> (String, i32) 
 /// Why there is no such flag, where it is docker's.
 fn without(path: &str, name: &str) -> Option<String> {
     let path = path.strip_prefix("skep")?.trim_start();
-    absent::flag(path, name).map(|reason| format!("{name} is not supported: {reason}"))
+    unsupported::flag(path, name).map(|reason| format!("{name} is not supported: {reason}"))
 }
 
 fn possible(error: &clap::Error) -> String {
@@ -482,17 +483,14 @@ mod tests {
         refused("skep ps extra", 1, "skep: 'skep ps' accepts no arguments");
         refused("skep tag x", 1, "skep: 'skep tag' requires 2 arguments");
         refused("skep nope", 1, "skep: unknown command: skep nope");
-        refused("skep context ls", 1, "skep: there is no skep context: skep works on the machine that it is typed on");
-        refused("skep run --cpu-count 2 x", 125, "--cpu-count is not supported: it is for containers of Windows");
+        refused("skep context ls", 1, "skep: there is no skep context: skep works only on the local host");
+        refused("skep run --cpu-count 2 x", 125, "--cpu-count is not supported: it applies only to Windows containers");
         for line in ["-H tcp://x ps", "--host=tcp://x ps", "-D --host tcp://x ps", "-c x ps", "--tlsverify ps"] {
             let said = read(&format!("skep {line}")).unwrap_err().message;
-            assert!(
-                said.contains(" is not supported: skep works on the machine that it is typed on"),
-                "{line}: {said}"
-            );
+            assert!(said.contains(" is not supported: skep works only on the local host"), "{line}: {said}");
         }
         refused("skep --config /x ps", 125, "--config is not supported: the variable DOCKER_CONFIG names");
-        refused("skep build --builder x .", 125, "--builder is not supported: skep keeps no builders");
+        refused("skep build --builder x .", 125, "--builder is not supported: skep has no builder instances");
         refused("skep ps --host x", 125, "unknown flag: --host");
         refused("skep --nope ps", 125, "unknown flag: --nope\n\nUsage:  skep [OPTIONS] COMMAND");
         refused(

@@ -3,7 +3,7 @@
 //! `swarm init` and `swarm join` start it detached; systemd or a person starts it after a reboot. Containers do not
 //! depend on it: it may end at any time, and the next one adopts them.
 
-mod beside;
+mod api_child;
 
 use std::ffi::OsStr;
 use std::os::linux::net::SocketAddrExt;
@@ -37,7 +37,7 @@ pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     skep_net::have_descriptors();
     keep_memory_small(PAUSE);
     if args.api {
-        beside::serve(node, args)?;
+        api_child::serve(node, args)?;
     } else if args.api_group.is_some() || args.api_mode.is_some() {
         bail!("--api-group and --api-mode say who may use the API: ask for it with --api");
     }

@@ -23,7 +23,7 @@ use super::image::build::buildkit;
 use super::{agent, swarm};
 use crate::args::system::Api;
 use crate::context::{self, Node};
-use crate::elsewhere;
+use crate::docker_host;
 use crate::parse::listen::Address;
 
 /// How long nobody has to be there.
@@ -92,7 +92,7 @@ fn own_sockets(node: &Node, listening: &[Listening]) {
         Listening::Tcp(_) => None,
     };
     for socket in listening.iter().filter_map(path) {
-        if let Err(error) = elsewhere::own_socket(&socket, run_root) {
+        if let Err(error) = docker_host::own_socket(&socket, run_root) {
             tracing::warn!(socket = %socket.display(), %error, "commands will take it for another engine's");
         }
     }

@@ -38,7 +38,7 @@ use crate::args::container::Command as OfContainer;
 use crate::args::image::Command as OfImage;
 use crate::args::{Cli, Command, system, usage};
 use crate::context::Node;
-use crate::{defaults, elsewhere, logging, rootless, traces};
+use crate::{defaults, docker_host, logging, rootless, traces};
 
 /// Runs the command that was asked for.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
@@ -55,7 +55,7 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     }
     let level = logging::level(cli.log_level.as_deref(), cli.debug, if is_server { "info" } else { "error" });
     rootless::settle(&command, &mut cli.global)?;
-    elsewhere::refuse(&command, &cli.global.run_root)?;
+    docker_host::refuse(&command, &cli.global.run_root)?;
     let node = Node::new(&cli.global, level.clone())?;
     let _presence = rootless::enter(&command, node.engine().roots())?;
     if let Command::Agent(agent) = &command {

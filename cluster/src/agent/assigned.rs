@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_common::keyed::KeyedSet;
+use skep_common::keyed_map::KeyedSet;
 
 use crate::model::{
     AssignedBlob, Assignment, AssignmentKey, Assignments, Batch, BlobId, Change, NetworkEndpoint, NetworkService,

@@ -8,10 +8,10 @@ use tokio::sync::watch;
 use super::ManagerLink;
 use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{DrainedRequest, SessionMessage};
+use crate::env::Clock;
 use crate::executor::Controller;
 use crate::model::TaskId;
-use crate::surroundings::Clock;
-use crate::wire::Lane;
+use crate::transport::Lane;
 
 /// What was sent before every node has passed a task over is still under way: it waits in the queues of busy machines, and a
 /// datagram is not sent again.
@@ -82,7 +82,7 @@ mod tests {
 
     use super::*;
     use crate::agent::ConnectError;
-    use crate::surroundings::HandClock;
+    use crate::env::HandClock;
 
     /// It never answers.
     struct Hanging;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use skep_common::duration::nanoseconds;
 use tokio::sync::watch;
 
-use crate::surroundings::Clock;
+use crate::env::Clock;
 
 /// So long at most after the machine has woken, the end is noticed.
 const STEP: Duration = Duration::from_secs(1);
@@ -107,7 +107,7 @@ impl Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::surroundings::HandClock;
+    use crate::env::HandClock;
 
     const LENGTH: Duration = Duration::from_secs(15);
 

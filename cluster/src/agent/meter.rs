@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::worker::LocalTasks;
 use crate::api::TaskUsage;
+use crate::env::Clock;
 use crate::executor::Executor;
 use crate::model::TaskId;
-use crate::surroundings::Clock;
 
 /// Whoever is to be told waits no longer for it.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -5,7 +5,6 @@
 //! and a worker without managers goes on as it was told last.
 
 pub(crate) mod assigned;
-mod blobs;
 mod disk;
 mod drains;
 mod lease;
@@ -13,6 +12,7 @@ mod meter;
 mod network;
 mod publisher;
 mod reporter;
+mod secrets;
 mod session;
 mod statistics;
 pub(crate) mod step;
@@ -35,11 +35,11 @@ use tonic::transport::Channel;
 use tracing::Instrument;
 
 use crate::api::SessionMessage;
+use crate::env::Surroundings;
 use crate::executor::Executor;
 use crate::model::{NodeAuthority, NodeId};
-use crate::surroundings::Surroundings;
 use crate::timing::Timing;
-use crate::wire::{Lane, Managers, WireError};
+use crate::transport::{Lane, Managers, WireError};
 use session::SessionError;
 use worker::Worker;
 

@@ -9,9 +9,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 use tracing::field::Empty;
 
+use crate::env::Surroundings;
 use crate::executor::{Configured, Executor, NodeNetwork};
 use crate::model::NetworkId;
-use crate::surroundings::Surroundings;
 use crate::traces::{TRACED, traced};
 
 /// So long after one change, others are collected. One that comes later is made at once.
@@ -176,9 +176,9 @@ mod tests {
     use async_trait::async_trait;
 
     use super::*;
+    use crate::env::HandClock;
     use crate::executor::{Controller, ExecutorError};
     use crate::model::{AssignedNetwork, NetworkTables, NodeDescription, Task, TaskId};
-    use crate::surroundings::HandClock;
 
     /// A machine on which the network `broken` cannot be made at the first attempt, or never.
     #[derive(Default)]

@@ -19,9 +19,9 @@ use tracing::Instrument;
 use super::{AgentConfig, LocalTasks, ManagerLink, tunnel};
 use crate::api::log_broker_client::LogBrokerClient;
 use crate::api::{ListenSubscriptionsRequest, PublishLogsMessage};
+use crate::env::Clock;
 use crate::executor::{Executor, ExecutorError};
 use crate::model::{LogAnswer, LogOptions, LogOrder, NodeId, TaskId, TaskLine};
-use crate::surroundings::Clock;
 
 const RETRY: Duration = Duration::from_secs(1);
 /// Lines in one message.

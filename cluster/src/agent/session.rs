@@ -22,11 +22,11 @@ use crate::api::{
     AppliedRequest, AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest, TaskStatusUpdate,
     TellUsageRequest, UpdateTaskStatusRequest,
 };
+use crate::env::Surroundings;
 use crate::model::{NodeDescription, TaskId, TaskStatus};
 use crate::store::LEVEL;
-use crate::surroundings::Surroundings;
 use crate::timing::usage_pauses;
-use crate::wire::Lane;
+use crate::transport::Lane;
 
 /// Tables of a large swarm come in one message.
 const MESSAGE_MAX: usize = 64 << 20;
@@ -57,7 +57,7 @@ pub(super) enum SessionError {
     #[error(transparent)]
     Connect(#[from] super::ConnectError),
     /// A manager refused, or the connection broke.
-    #[error("{}", crate::wire::explain(.0))]
+    #[error("{}", crate::transport::explain(.0))]
     Refused(Box<Status>),
     /// A manager did not answer.
     #[error("the manager did not answer {0} in time")]
@@ -367,7 +367,7 @@ mod tests {
 
     use super::*;
     use crate::agent::ConnectError;
-    use crate::surroundings::{HandClock, SystemChance};
+    use crate::env::{HandClock, SystemChance};
 
     /// There is always another.
     struct Better;

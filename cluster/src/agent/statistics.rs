@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::worker::LocalTasks;
+use crate::env::Surroundings;
 use crate::executor::{Executor, Usage};
-use crate::measures::ServiceUsage;
+use crate::metrics::ServiceUsage;
 use crate::model::{Task, TaskId};
-use crate::surroundings::Surroundings;
 
 /// They are looked at so often, however often somebody scrapes: that costs him no look at a thousand containers.
 const PERIOD: Duration = Duration::from_secs(10);

@@ -12,16 +12,16 @@ use tracing::field::Empty;
 
 /// How the reason goes on why a task has not taken over what it should, if that is secrets or configs.
 const FILES: &str = "its files: ";
-use super::blobs::{Blobs, Missing};
 use super::disk::Disk;
 use super::drains::Drains;
 use super::lease::Lease;
 use super::network::Carried;
 use super::reporter::Reporter;
+use super::secrets::{Blobs, Missing};
 use super::step::{Action, advance, starting_up, step};
+use crate::env::Clock;
 use crate::executor::{Controller, ExecutorError, Observed};
 use crate::model::{NOT_ADJUSTED, PREDEFINED_NETWORKS, PublishMode, Task, TaskState, TaskStatus, blob_references};
-use crate::surroundings::Clock;
 use crate::traces::{TRACED, traced};
 
 const RETRY_MIN: Duration = Duration::from_millis(500);

@@ -4,9 +4,9 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 
 use super::*;
+use crate::env::HandClock;
 use crate::executor::{CannotOpen, Opened};
 use crate::model::{AssignedBlob, LogLine, LogOptions, NetworkAttachment, PortConfig, TaskSpec, TunnelEnd};
-use crate::surroundings::HandClock;
 
 /// A container that runs until it is told to stop, ends well, and takes its time for it.
 struct Slow {

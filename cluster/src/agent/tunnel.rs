@@ -12,11 +12,11 @@ use super::ManagerLink;
 use crate::api::log_broker_client::LogBrokerClient;
 use crate::api::tunnel_part::Part;
 use crate::api::{TunnelFailed, TunnelOpened};
+use crate::env::Clock;
 use crate::executor::{CannotOpen, Controller, Executor, Opened};
 use crate::model::TunnelEnd;
-use crate::surroundings::Clock;
+use crate::transport::Lane;
 use crate::tunnel::{self, DEPTH, part};
-use crate::wire::Lane;
 
 /// What a program has to read the last words of a client that is gone.
 const PATIENCE: Duration = Duration::from_secs(10);

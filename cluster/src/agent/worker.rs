@@ -12,12 +12,12 @@ use tracing::Instrument;
 
 use super::AgentConfig;
 use super::assigned::{Assigned, OutOfSequence};
-use super::blobs::Blobs;
 use super::disk::Disk;
 use super::drains::Drains;
 use super::lease::Lease;
 use super::network::{self, Carried, Set};
 use super::reporter::Reporter;
+use super::secrets::Blobs;
 use super::statistics;
 use super::task::{Shared, TaskManager, Wanted};
 use crate::api::SessionMessage;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::addresses::{AddressCache, Spaces, parse};
 use super::networks;
 use super::ports::Ports;
-use crate::brain::Decision;
 use crate::model::{Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Service, ServiceId, VirtualIp};
+use crate::reconciler::Decision;
 use crate::store::{News, View, update};
 
 /// The services that have to be looked at: the others have what they need.

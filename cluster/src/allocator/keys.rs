@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use skep_common::duration::nanoseconds;
 
-use crate::brain::{Decision, IdSource};
 use crate::model::{Cluster, NetworkKey};
+use crate::reconciler::{Decision, IdSource};
 use crate::store::{View, update};
 
 /// ESP counts packets in 32 bits (RFC 4303, section 2.2), and a key ends with them: that is a million each second.

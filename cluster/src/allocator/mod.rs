@@ -15,7 +15,7 @@ mod parts;
 pub(crate) mod ports;
 mod tasks;
 
-use crate::brain::{Brain, Decision, IdSource};
+use crate::reconciler::{Brain, Decision, IdSource};
 use crate::store::{Reader, Turn, View};
 use addresses::Spaces;
 use endpoints::Endpoints;

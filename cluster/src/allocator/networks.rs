@@ -8,8 +8,8 @@ use ipnet::Ipv4Net;
 
 use super::identifiers::{self, Identifiers};
 use super::parts::Parts;
-use crate::brain::Decision;
 use crate::model::{Cluster, IpamConfig, Network, NetworkId, subnet};
+use crate::reconciler::Decision;
 use crate::store::{View, update};
 
 const POOL_DEFAULT: &str = "10.0.0.0/8";

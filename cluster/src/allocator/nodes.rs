@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::addresses::Spaces;
-use crate::brain::Decision;
 use crate::model::{NetworkId, Node, NodeAttachment, NodeId, PREDEFINED_NETWORKS, Task, TaskState};
+use crate::reconciler::Decision;
 use crate::store::{News, View, update};
 
 /// The nodes that have to be looked at: the others have what they need, and need nothing else.

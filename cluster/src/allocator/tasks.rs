@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::addresses::Spaces;
 use super::endpoints::Endpoints;
-use crate::brain::Decision;
 use crate::model::{
     Attachment, Endpoint, NetworkAttachment, NetworkId, Node, PREDEFINED_NETWORKS, Place, Resources, ServiceId, Task,
     TaskState, constraints,
 };
+use crate::reconciler::Decision;
 use crate::store::{View, update};
 
 /// Allocates every NEW task of which the service has its endpoint; the others learn why not.

@@ -19,10 +19,11 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{CaError, digest_of};
 use crate::api::{ClusterSpec, ExternalCa, ExternalCaProtocol, RootCa};
+use crate::env::Clock;
 use crate::executor::Executor;
-use crate::surroundings::Clock;
 use crate::timing::Timing;
-use crate::wire::{self, Caller, Tls, https};
+use crate::transport;
+use crate::transport::{Caller, Tls, https};
 
 const HTTPS_PORT: u16 = 443;
 /// cfssl's profile with which another root is certified; swarmkit's name for it.
@@ -92,7 +93,7 @@ struct SignError {
 impl SignRequest {
     /// For a certificate of `node`.
     pub(super) fn of_node(csr: &str, node: &Caller) -> Self {
-        let unit = wire::unit_of(node.role).to_owned();
+        let unit = transport::unit_of(node.role).to_owned();
         let names = BTreeMap::from([("OU", unit), ("O", node.cluster_id.clone())]);
         Self {
             hosts: super::issue::names_of(node),
@@ -206,7 +207,7 @@ impl Outside {
             Err(_) => self.machine.look_up(host).await.map_err(|error| error.to_string())?,
         };
         let address = found.first().ok_or_else(|| format!("{host} has no address"))?;
-        let tls = wire::outside_client(self.tls.as_deref(), trusted_pem, &self.clock);
+        let tls = transport::outside_client(self.tls.as_deref(), trusted_pem, &self.clock);
         let tls = tls.map_err(|error| crate::error::chain(&error))?;
         let json = serde_json::to_vec(request).map_err(|error| error.to_string())?;
         let to = SocketAddr::new(*address, uri.port_u16().unwrap_or(HTTPS_PORT));
@@ -236,7 +237,7 @@ fn check_signed(signed: &str, root_pem: &[u8], csr: &str, node: &Caller, now: Sy
     let unreadable = || "it answered with what is not a certificate".to_owned();
     let der = CertificateDer::from_pem_slice(signed.as_bytes()).map_err(|_| unreadable())?;
     let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| unreadable())?;
-    let identity = wire::identity_of(&der).map_err(|error| error.to_string())?;
+    let identity = transport::identity_of(&der).map_err(|error| error.to_string())?;
     if identity != (Caller { addr: None, ..node.clone() }) {
         let (id, role) = (identity.node_id, identity.role.as_str_name());
         return Err(format!("its certificate is for {id} ({role}) of swarm {}", identity.cluster_id));
@@ -256,7 +257,7 @@ fn check_signed(signed: &str, root_pem: &[u8], csr: &str, node: &Caller, now: Sy
         return Err(format!("its certificate lacks the name {missing}"));
     }
     let root = CertificateDer::from_pem_slice(root_pem).map_err(|_| "the root certificate is not PEM".to_owned())?;
-    match wire::is_signed_by(&root, signed.as_bytes(), now) {
+    match transport::is_signed_by(&root, signed.as_bytes(), now) {
         Ok(true) => Ok(()),
         Ok(false) => Err("its certificate is not signed by the swarm's root, or not valid for TLS now".to_owned()),
         Err(error) => Err(crate::error::chain(&error)),

@@ -16,7 +16,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::CaError;
 use crate::model::NodeRole;
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 const ROOT_NAME: &str = "swarm-ca";
 /// How long a new root is valid.
@@ -130,7 +130,7 @@ pub fn sign_node(
     let mut params = CertificateParams::new(names_of(node)).map_err(error)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, node.cluster_id.clone());
-    params.distinguished_name.push(DnType::OrganizationalUnitName, crate::wire::unit_of(node.role));
+    params.distinguished_name.push(DnType::OrganizationalUnitName, crate::transport::unit_of(node.role));
     params.distinguished_name.push(DnType::CommonName, node.node_id.clone());
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -144,7 +144,7 @@ pub fn sign_node(
 
 /// What a node's certificate is valid for, beside its subject.
 pub(super) fn names_of(node: &Caller) -> Vec<String> {
-    let unit = |role| crate::wire::unit_of(role).to_owned();
+    let unit = |role| crate::transport::unit_of(role).to_owned();
     let manager = (node.role == NodeRole::Manager).then(|| unit(NodeRole::Manager));
     [node.node_id.to_string(), unit(NodeRole::Worker)].into_iter().chain(manager).collect()
 }
@@ -164,8 +164,8 @@ mod tests {
 
     use super::*;
     use crate::ca::{NODE_VALIDITY, NodeKey};
-    use crate::surroundings::Surroundings;
-    use crate::wire::{Credentials, identity_of};
+    use crate::env::Surroundings;
+    use crate::transport::{Credentials, identity_of};
 
     #[test]
     fn a_signed_certificate_names_its_node_and_works_for_tls() {

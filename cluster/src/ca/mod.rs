@@ -1,6 +1,5 @@
 //! The swarm's own certificate authority: root, node certificates, join tokens, issuing and renewing.
 
-mod entry;
 mod external;
 mod issue;
 mod renew;
@@ -8,9 +7,10 @@ mod request;
 mod rotation;
 mod server;
 mod token;
+mod token_auth;
 mod unlock;
 
-pub(crate) use entry::is_spent;
+pub(crate) use self::token_auth::is_spent;
 pub(crate) use external::{Outside, authorities, check_authority, name_roots};
 pub(crate) use issue::ROOT_VALIDITY;
 pub use issue::{RootKey, new_root, sign_node};
@@ -114,7 +114,7 @@ pub enum CaError {
     },
     /// The connection could not be set up.
     #[error(transparent)]
-    Wire(#[from] crate::wire::WireError),
+    Wire(#[from] crate::transport::WireError),
 }
 
 impl CaError {

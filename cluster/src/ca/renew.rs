@@ -11,8 +11,9 @@ use time::format_description::well_known::Rfc3339;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::CaError;
-use crate::surroundings::{Chance, Clock};
-use crate::wire::{self, Caller, Credentials, WireError};
+use crate::env::{Chance, Clock};
+use crate::transport;
+use crate::transport::{Caller, Credentials, WireError};
 
 /// From when to when the first certificate of a chain (PEM) is valid.
 ///
@@ -78,7 +79,7 @@ pub(crate) fn check_issued(
     if (&issued.node_id, &issued.cluster_id) != (&own.node_id, &own.cluster_id) {
         return Err(CaError::NotOurs(format!("it names node {} of swarm {}", issued.node_id, issued.cluster_id)));
     }
-    wire::verify(root_pem, chain_pem, clock.now()).map_err(refused)
+    transport::verify(root_pem, chain_pem, clock.now()).map_err(refused)
 }
 
 fn written(time: SystemTime) -> String {
@@ -95,7 +96,7 @@ pub(crate) fn renewal_due(validity: &Range<SystemTime>, chance: &dyn Chance) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::surroundings::SystemChance;
+    use crate::env::SystemChance;
 
     #[test]
     fn a_certificate_of_another_time_is_named_with_both_times() {

@@ -11,11 +11,11 @@ use tonic::{Code, Status};
 use super::{CaError, JoinToken, digest_of};
 use crate::api::ca_client::CaClient;
 use crate::api::{GetRootCaRequest, IssueCertificateRequest};
+use crate::env::Clock;
 use crate::error::{Error, kind_of};
 use crate::model::{NodeAvailability, NodeRole};
-use crate::surroundings::Clock;
 use crate::timing::Timing;
-use crate::wire::{bootstrap_client, channel_with};
+use crate::transport::{bootstrap_client, channel_with};
 
 /// A node's key and the request that goes with it, PEM.
 pub struct NodeKey {
@@ -110,7 +110,7 @@ pub(crate) async fn request_certificate(
 }
 
 fn refused(addr: &str, status: &Status) -> CaError {
-    let reason = crate::wire::explain(status);
+    let reason = crate::transport::explain(status);
     match status.code() {
         Code::Unavailable | Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => {
             CaError::Unreachable { addr: addr.to_owned(), reason }

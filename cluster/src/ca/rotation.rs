@@ -13,10 +13,11 @@ use super::{
     sign_node,
 };
 use crate::api::{JoinTokens, RootCa, RotateRoot};
-use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{Cluster, Node, NodeAuthority, NodeRole};
+use crate::reconciler::{Brain, Decision, IdSource};
 use crate::store::{View, update};
-use crate::wire::{self, Caller};
+use crate::transport;
+use crate::transport::Caller;
 
 /// An authority with this root, and tokens for it.
 ///
@@ -140,7 +141,7 @@ fn try_out(root: &RootCa, certified: &Certified, now: SystemTime) -> Result<(), 
             .map_err(|error| unusable(&error))?,
     };
     for trusted in [&root.cert_pem, &root.signer().cert_pem] {
-        wire::verify(trusted, chain.as_bytes(), now).map_err(|error| unusable(&error))?;
+        transport::verify(trusted, chain.as_bytes(), now).map_err(|error| unusable(&error))?;
     }
     Ok(())
 }
@@ -182,7 +183,7 @@ pub(crate) fn standing(root_pem: &[u8], chain_pem: &[u8]) -> Result<NodeAuthorit
         let root = root.map_err(|_| CaError::Malformed { what: "the root certificate" })?;
         let digest = super::token::digest_of_der(&root);
         // Directly: the cross-signed certificate that comes with it would have the present root vouch for it, too.
-        if wire::is_signed_by(&root, chain_pem, begin)? {
+        if transport::is_signed_by(&root, chain_pem, begin)? {
             standing.signer.clone_from(&digest);
         }
         standing.trusted.push(digest);
@@ -263,7 +264,7 @@ mod tests {
         let both = succeeded(first.clone(), next.clone(), &Certified::default(), now).unwrap();
         let during = certificate(&both);
         let after = certificate(&next);
-        let trusts = |root: &[u8], chain: &str| wire::verify(root, chain.as_bytes(), now).is_ok();
+        let trusts = |root: &[u8], chain: &str| transport::verify(root, chain.as_bytes(), now).is_ok();
         for (root, believes) in [
             (&first.cert_pem, [true, true, false]),
             (&both.trusted_pem(), [true, true, true]),

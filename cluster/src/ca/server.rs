@@ -7,16 +7,16 @@ use std::time::{Duration, Instant, SystemTime};
 use skep_common::duration;
 use tonic::{Code, Request, Response, Status};
 
-use super::entry::entry;
+use super::token_auth::entry;
 use super::{CaError, NodeKey, Outside, authorities, new_root, rotation};
 use crate::api::{
     GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse, ca_server::Ca,
 };
+use crate::env::Surroundings;
 use crate::error::{Error, chain, status, was_removed};
 use crate::model::{Cluster, Node, NodeAvailability, NodeRole, NodeSpec, NodeStatus};
 use crate::store::{ProposeError, Store, View, create, update};
-use crate::surroundings::Surroundings;
-use crate::wire::{Caller, Complaints, Peer};
+use crate::transport::{Caller, Complaints, Peer};
 
 /// First certificates within [`RATE_WINDOW`]; a flood of joins would fill the log with nodes.
 const RATE_MAX: usize = 200;

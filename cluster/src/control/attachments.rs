@@ -11,7 +11,7 @@ use crate::api::{
 use crate::error::Error;
 use crate::model::{Attachment, Network, NodeState};
 use crate::store::{View, create, remove, update};
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 /// Docker's words where no address came in time.
 const TIMED_OUT: &str = "attaching to network failed, make sure your network options are correct and check manager \

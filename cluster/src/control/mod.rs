@@ -1,32 +1,32 @@
 //! The control API: what users ask of the swarm. Runs on the leader; every call sees all that was committed before it.
 
 mod attachments;
-mod blobs;
 mod container;
 mod converged;
+mod dependencies;
+mod dry_run;
 mod events;
+mod group_commit;
+mod idempotency;
 mod logins;
 mod network_spec;
 mod networks;
 mod nodes;
-mod order;
 mod overview;
 mod ports;
 mod refs;
-mod request;
 mod runs;
+mod secrets;
 mod services;
 mod snapshot;
 mod spec;
 mod swarm;
 mod tokens;
-mod trial;
 mod tunnels;
 mod updates;
 mod usage;
 mod versions;
 mod watch;
-mod writing;
 
 use std::sync::Arc;
 
@@ -55,16 +55,16 @@ use crate::api::{
     WatchUsageRequest, WatchUsageResponse,
 };
 use crate::ca::Outside;
+use crate::env::Surroundings;
 use crate::error::Error;
 use crate::logs::{LogBroker, Parts};
 use crate::raft::RaftNode;
 use crate::store::{ProposeError, Store, Turn, View};
 use crate::streams::Streams;
-use crate::surroundings::Surroundings;
 use crate::timing::Timing;
 use crate::usage::Looks;
 
-pub(crate) use request::REQUEST_METADATA;
+pub(crate) use self::idempotency::REQUEST_METADATA;
 #[cfg(test)]
 pub(crate) use runs::runs;
 pub(crate) use services::counts;
@@ -84,7 +84,7 @@ pub(crate) struct ControlService {
     timing: Timing,
     surroundings: Surroundings,
     streams: Arc<Streams>,
-    writing: Arc<tokio::sync::Mutex<writing::Writing>>,
+    writing: Arc<tokio::sync::Mutex<group_commit::Writing>>,
     /// Something was submitted, and nobody waits for what becomes of it.
     left: Arc<tokio::sync::Notify>,
     /// Taken after `writing` by calls that give out addresses or ports.
@@ -197,7 +197,7 @@ macro_rules! delegate {
             type OpenTunnelStream = Parts;
 
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let name = request::Name::of(&request);
+                let name = idempotency::Name::of(&request);
                 Ok(name.scope(self.$method(request)).await.map(Response::new)?)
             })*
 
@@ -288,6 +288,6 @@ delegate! {
 }
 
 #[cfg(test)]
-mod history;
+mod linearizability_tests;
 #[cfg(test)]
 mod tests;

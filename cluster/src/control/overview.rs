@@ -5,8 +5,8 @@ use std::fmt::Display;
 
 use super::{ControlService, Stream};
 use crate::api::{WatchSwarmRequest, WatchSwarmResponse};
+use crate::chunking;
 use crate::error::Error;
-use crate::parts;
 use crate::store::{Table, View};
 
 impl ControlService {
@@ -26,7 +26,7 @@ impl ControlService {
             Some(told)
         };
         let told = self.watched(tell, |_| false);
-        Ok(if request.parts { parts::split(told) } else { told })
+        Ok(if request.parts { chunking::split(told) } else { told })
     }
 }
 

@@ -19,6 +19,7 @@ use crate::api::{
     RebalanceServiceRequest, RebalanceServiceResponse, RemoveServiceRequest, RemoveServiceResponse, ServiceCounts,
     ServiceLogsRequest, ServiceLogsResponse, UpdateServiceRequest, UpdateServiceResponse,
 };
+use crate::chunking;
 use crate::error::Error;
 use crate::logs::Said;
 use crate::model::calendar::Calendar;
@@ -26,7 +27,6 @@ use crate::model::{
     LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service,
     ServiceSpec, Task,
 };
-use crate::parts;
 use crate::store::{View, create, update};
 
 /// The level of the state from which on managers know a longest delay between restarts.
@@ -217,7 +217,7 @@ impl ControlService {
             (true, false) => nodes.iter().flat_map(|id| view.tasks_of_node(id)).collect(),
             (false, _) => services.iter().flat_map(|id| view.tasks_of_service(id)).filter(is_there).collect(),
         };
-        Ok(parts::page(tasks.into_iter(), request.after_id.as_deref()))
+        Ok(chunking::page(tasks.into_iter(), request.after_id.as_deref()))
     }
 
     pub(super) async fn get_task(&self, request: Request<GetTaskRequest>) -> Result<GetTaskResponse, Error> {

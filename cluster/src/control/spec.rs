@@ -8,7 +8,7 @@ use prost::Message;
 use skep_common::{limits, mount_point, names};
 
 use super::refs::{network, referred};
-use super::{container, order, ports};
+use super::{container, dependencies, ports};
 use crate::api;
 use crate::error::Error;
 use crate::model::calendar::Calendar;
@@ -110,7 +110,7 @@ pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, own: Option<&st
     check_job(spec)?;
     check_single(spec)?;
     check_volume_affinity(spec)?;
-    order::settle(view, spec, own)?;
+    dependencies::settle(view, spec, own)?;
     check_autoscale(spec)?;
     check_update(spec.update.as_ref())?;
     check_update(spec.rollback.as_ref())?;

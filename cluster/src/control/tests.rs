@@ -628,7 +628,7 @@ async fn refusals_about_networks_are_of_the_right_kind() {
         let request = CreateAttachmentRequest { network_ref: reference.into(), ..CreateAttachmentRequest::default() };
         assert_eq!(kind(control.create_attachment(Request::new(request)).await), Some(expected), "{reference}");
     }
-    let caller = crate::wire::Caller {
+    let caller = crate::transport::Caller {
         node_id: "w1".into(),
         role: crate::api::NodeRole::Worker,
         cluster_id: "c".into(),
@@ -765,7 +765,12 @@ async fn a_worker_gives_back_its_own_address_only_and_asks_with_few_names() {
     for expected in [None, Some(Forbidden)] {
         let mut request = Request::new(RemoveAttachmentRequest { container_id: "c".into(), ..Default::default() });
         let (node_id, role) = ("w1".into(), model::NodeRole::Worker);
-        request.extensions_mut().insert(crate::wire::Caller { node_id, role, cluster_id: String::new(), addr: None });
+        request.extensions_mut().insert(crate::transport::Caller {
+            node_id,
+            role,
+            cluster_id: String::new(),
+            addr: None,
+        });
         assert_eq!(kind(control.remove_attachment(request).await), expected);
         assert!(store.view().attachments().contains_key("m1"));
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use tonic::Request;
 
-use super::blobs::check_data;
+use super::secrets::check_data;
 use super::services::counts;
 use super::updates::respecified;
 use super::{ControlService, logins, out_of_sequence, refs, spec};

@@ -9,9 +9,9 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ControlService, Stream, refs};
 use crate::api::{WatchServiceRequest, WatchServiceResponse};
+use crate::chunking;
 use crate::error::Error;
 use crate::model::{Node, NodeId, Service, ServiceId, Task, TaskId};
-use crate::parts;
 use crate::store::{ProposeError, View};
 
 /// Changes that a slow reader has not taken yet; the newest state comes after them.
@@ -29,7 +29,7 @@ impl ControlService {
             None => Some(whole(view, &id)),
         };
         let told = self.watched(tell, |news| news.removed);
-        Ok(if request.parts { parts::split(told) } else { told })
+        Ok(if request.parts { chunking::split(told) } else { told })
     }
 
     /// What `tell` makes of the newest state and of the one that it saw before, until that is the last of it.

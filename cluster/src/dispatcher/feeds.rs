@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::Shared;
 use super::assignments::Sent;
-use super::pacing::Pacing;
+use super::debounce::Pacing;
 use super::sessions::Session;
 use super::tables::{Common, Concerned, Directory, Tables};
 use crate::api::{self, SessionMessage, SplicedAssignments};

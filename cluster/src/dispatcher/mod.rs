@@ -4,12 +4,12 @@
 //! **A node gets and reports its own tasks only:** who calls is what the certificate says ([`Caller`]).
 
 pub(crate) mod assignments;
-mod copies;
+mod debounce;
 mod drains;
+mod duplicate_node;
 mod entries;
 mod feeds;
 mod nodes;
-mod pacing;
 mod sessions;
 pub(crate) mod status;
 pub(crate) mod tables;
@@ -30,24 +30,24 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
+use self::debounce::Pacing;
 use crate::api::{
     self, AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse, HeartbeatRequest,
     HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse, SplicedAssignments,
     TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
 };
+use crate::env::Surroundings;
 use crate::model::{
     Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, SPEC_BYTES_MAX, TaskId, TaskStatus,
     is_data_path,
 };
 use crate::store::Store;
 use crate::streams::Streams;
-use crate::surroundings::Surroundings;
 use crate::timing::Timing;
+use crate::transport::{Caller, Complaints, Line, Peer};
 use crate::usage::Looks;
-use crate::wire::{Caller, Complaints, Line, Peer};
 use drains::Progress;
 use nodes::{NodeChanges, set_state};
-use pacing::Pacing;
 use sessions::Sessions;
 use status::Reports;
 use tables::Tables;

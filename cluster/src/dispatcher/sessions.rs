@@ -11,10 +11,10 @@ use tonic::Status;
 
 use super::drains::Progress;
 use super::tables::Concerned;
+use crate::env::Surroundings;
 use crate::model::NodeId;
-use crate::surroundings::Surroundings;
 use crate::timing::Timing;
-use crate::wire::Line;
+use crate::transport::Line;
 
 /// So many missed periods make a node DOWN.
 const MISSED: u32 = 3;
@@ -450,7 +450,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::surroundings::{HandClock, SystemChance};
+    use crate::env::{HandClock, SystemChance};
 
     const PERIOD: Duration = Duration::from_secs(5);
     const PATIENCE: Duration = Duration::from_secs(1);

@@ -6,9 +6,9 @@ use std::sync::{Mutex, PoisonError};
 use tokio::sync::{Notify, oneshot};
 use tonic::Status;
 
+use crate::env::Clock;
 use crate::model::{Task, TaskId, TaskStatus};
 use crate::store::{ProposeError, Store, View, packed, update};
-use crate::surroundings::Clock;
 
 /// Most reports in one transaction.
 const BATCH: usize = 200;
@@ -118,7 +118,7 @@ mod tests {
         store.heed_level();
         let container = ContainerStatus { health: ContainerHealth::Healthy.into(), ..ContainerStatus::default() };
         let report = TaskStatus { container: Some(container), ..status(TaskState::Running) };
-        commit(&store, &crate::surroundings::SystemClock, BTreeMap::from([("t".into(), report)])).await.unwrap();
+        commit(&store, &crate::env::SystemClock, BTreeMap::from([("t".into(), report)])).await.unwrap();
         assert_eq!(store.view().tasks()["t"].state(), TaskState::Running);
     }
 
@@ -134,7 +134,7 @@ mod tests {
         let report = TaskStatus { err, ..status(TaskState::Failed) };
         commit(
             &store,
-            &crate::surroundings::SystemClock,
+            &crate::env::SystemClock,
             (0..8).map(|index| (format!("t{index}").into(), report.clone())).collect(),
         )
         .await

@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tonic::{Request, Response, Status};
 
 use super::digest_of;
-use super::places::{IMAGES_MAX, Places};
+use super::locations::{IMAGES_MAX, Places};
 use crate::api::{
     AuthorizeImageRequest, AuthorizeImageResponse, ImagePlaces, ImageSource, ListImagesRequest, ListImagesResponse,
     MountType, SeekImageRequest, SeekImageResponse, TellImagesRequest, TellImagesResponse, images_server,
 };
+use crate::env::Clock;
 use crate::model::constraints::architecture;
 use crate::model::{ContainerSpec, Node, NodeId, NodeRole};
 use crate::store::{Store, View};
-use crate::surroundings::Clock;
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 /// The service `Images`; cheap to clone. One for each time that this manager leads: the nodes tell each leader anew.
 #[derive(Clone)]
@@ -194,9 +194,9 @@ impl images_server::Images for Broker {
 mod tests {
     use super::images_server::Images as _;
     use super::*;
+    use crate::env::SystemClock;
     use crate::model::{Mount, NodeDescription, NodeState, Platform, Service, ServiceSpec, Task, TaskSpec, TaskState};
     use crate::store::{MemoryStore, create, update};
-    use crate::surroundings::SystemClock;
 
     fn from<T>(node: &str, message: T) -> Request<T> {
         let mut request = Request::new(message);

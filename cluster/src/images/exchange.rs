@@ -22,11 +22,12 @@ use crate::api::{
     AuthorizeImageRequest, FetchLayerRequest, ImageSource, LayerPart, SeekImageRequest, SessionMessage,
     TellImagesRequest,
 };
+use crate::env::Clock;
 use crate::executor::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
 use crate::model::{NODE_PORT, NodeId};
-use crate::surroundings::Clock;
 use crate::timing::Timing;
-use crate::wire::{self, Lane, Managers, Tls};
+use crate::transport;
+use crate::transport::{Lane, Managers, Tls};
 
 /// So many parts are sent at the same time.
 const SENT_MAX: usize = 64;
@@ -92,7 +93,7 @@ impl Exchange {
         let Some(listener) = listener else { return };
         let (tls, timing, clock) = (self.shared.tls.clone(), self.shared.timing, self.shared.clock.clone());
         let routes = beside.add_service(LayersServer::new(self.clone())).prepare();
-        let serving = wire::serve(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
+        let serving = transport::serve(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
         let telling = async {
             // Cancel safe: who leads is told anew by the next agent.
             tokio::select! {
@@ -127,7 +128,7 @@ impl Exchange {
         match told.await {
             Ok(_) => true,
             Err(status) => {
-                tracing::debug!(reason = wire::explain(&status), "the leader does not know which images are here");
+                tracing::debug!(reason = transport::explain(&status), "the leader does not know which images are here");
                 status.code() == Code::Unimplemented
             }
         }
@@ -149,7 +150,7 @@ async fn rest(clock: &Arc<dyn Clock>, session: &mut watch::Receiver<Option<Sessi
 async fn listen(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
     let mut is_told = false;
     loop {
-        match wire::listen(addr).await {
+        match transport::listen(addr).await {
             Ok(listener) => return listener,
             Err(error) => {
                 if !std::mem::replace(&mut is_told, true) {
@@ -198,7 +199,7 @@ impl Shared {
         if effort == Effort::Quick && self.is_avoided(&node) {
             return Err(failure("a recent connection timed out"));
         }
-        let connecting = wire::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
+        let connecting = transport::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
         let channel = match self.clock.limit(self.timing.scale(REACH_MS), connecting).await {
             Ok(connected) => connected.map_err(|error| failure(&crate::error::chain(&error)))?,
             Err(timeout) => {
@@ -220,7 +221,7 @@ impl Shared {
         found.map(|found| found.sources).unwrap_or_else(|status| {
             tracing::debug!(
                 image,
-                reason = wire::explain(&status),
+                reason = transport::explain(&status),
                 "the leader did not say which nodes have the image"
             );
             Vec::new()
@@ -264,7 +265,7 @@ impl Layers for Exchange {
     type FetchStream = BoxStream<'static, Result<LayerPart, Status>>;
 
     async fn fetch(&self, request: Request<FetchLayerRequest>) -> Result<Response<Self::FetchStream>, Status> {
-        let caller = request.extensions().get::<wire::Peer>().and_then(|peer| peer.caller.clone());
+        let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.clone());
         let caller = caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))?;
         let FetchLayerRequest { image, digest } = request.into_inner();
         let place = self.shared.sending.clone().try_acquire_owned();
@@ -287,7 +288,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::surroundings::HandClock;
+    use crate::env::HandClock;
 
     #[tokio::test]
     async fn a_port_that_cannot_be_had_yet_is_listened_on_later() {

@@ -13,8 +13,8 @@
 
 mod broker;
 mod exchange;
+mod locations;
 mod peer;
-mod places;
 
 pub(crate) use broker::Broker;
 pub(crate) use exchange::Exchange;

@@ -13,10 +13,10 @@ use tonic::{Status, Streaming};
 
 use crate::api::layers_client::LayersClient;
 use crate::api::{FetchLayerRequest, LayerPart};
+use crate::env::Clock;
 use crate::executor::ImagePeer;
 use crate::model::NodeId;
-use crate::surroundings::Clock;
-use crate::wire;
+use crate::transport;
 
 /// A node that the leader has named for one image, connected.
 #[derive(Debug, Clone)]
@@ -40,7 +40,7 @@ impl Peer {
         loop {
             let before = self.received.load(Ordering::Relaxed);
             if let Ok(answer) = self.clock.limit(self.patience, answer.as_mut()).await {
-                return answer.map_err(|status| io::Error::other(wire::explain(&status)));
+                return answer.map_err(|status| io::Error::other(transport::explain(&status)));
             }
             if self.received.load(Ordering::Relaxed) == before {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, format!("nothing comes from node {}", self.node)));
@@ -72,7 +72,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::surroundings::HandClock;
+    use crate::env::HandClock;
 
     #[tokio::test]
     async fn a_node_is_not_silent_while_it_sends_another_part() {

@@ -19,12 +19,12 @@ use super::tunnels::{Parts, Waiting};
 use crate::api::{
     self, ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage, TunnelPart,
 };
+use crate::env::{Clock, Surroundings};
 use crate::error::Error;
 use crate::model::{LogAnswer, LogOptions, NodeId, TaskId};
 use crate::store::Store;
 use crate::streams::Streams;
-use crate::surroundings::{Clock, Surroundings};
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 /// Orders on their way to a node: a reader that ends has one for each task that it followed.
 pub(crate) const NODE_DEPTH: usize = 1024;

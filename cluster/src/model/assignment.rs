@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_common::keyed::{Keyed, KeyedSet};
+use skep_common::keyed_map::{Keyed, KeyedSet};
 
 use super::{AssignedBlob, Balance, BlobId, NetworkId, NodeId, PortConfig, ServiceId, Task, TaskId};
 

@@ -10,25 +10,29 @@ mod assignment;
 mod attachment;
 mod authority;
 mod autoscale;
-mod blob;
 pub(crate) mod calendar;
 mod cluster;
 pub mod constraints;
 mod convert;
-mod freshness;
 mod ids;
 mod log;
 mod network;
 mod network_key;
 mod node;
 mod resources;
+mod secret;
 mod service;
 pub(crate) mod subnet;
 mod task;
+mod task_diff;
 mod template;
 mod tunnel;
 mod update;
 
+pub(crate) use self::secret::{Blob, RESTART, is_way_to_tell};
+pub use self::secret::{BlobReferenceError, blob_references, check_blob_references};
+pub use self::task_diff::{NOT_ADJUSTED, is_dirty, within_new_limit};
+pub(crate) use self::task_diff::{ports_fit, renewed, replaces};
 pub(crate) use crate::api::{
     Affinity, Autoscale, AutoscaleStatus, BlobVersion, ClusterSpec, EndpointMode, IpamConfig, LimitedToken, LogDriver,
     ManagerStatus, Meta, NodeAuthority, NodeRole, NodeState, Placement, PlacementStrategy, Reachability, Rebalance,
@@ -44,13 +48,9 @@ pub use assignment::{AssignedNetwork, NetworkEndpoint, NetworkService, NetworkTa
 pub(crate) use assignment::{Assignment, AssignmentKey, Assignments, Batch, Change};
 pub(crate) use attachment::Attachment;
 pub(crate) use autoscale::Load;
-pub(crate) use blob::{Blob, RESTART, is_way_to_tell};
-pub use blob::{BlobReferenceError, blob_references, check_blob_references};
 pub(crate) use cluster::{
     Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, NODE_PORT, check_heartbeat,
 };
-pub use freshness::{NOT_ADJUSTED, is_dirty, within_new_limit};
-pub(crate) use freshness::{ports_fit, renewed, replaces};
 pub(crate) use ids::{AttachmentId, BlobId, ClusterId, ServiceId};
 pub use ids::{NetworkId, NodeId, TaskId};
 pub(crate) use log::{LogAnswer, LogOrder, TaskLine};

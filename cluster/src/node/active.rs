@@ -1,11 +1,11 @@
 //! A node in a swarm: its worker always, its manager while it has the role, its certificate kept valid.
 
+mod address_change;
 mod certificate;
-mod moves;
+mod metrics;
 mod quorum;
 mod recovery;
 mod upgrade;
-mod vitals;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::bootstrap::DEFAULT_SNAPSHOT_INTERVAL;
-use super::gate::Gate;
 use super::layout::{Layout, context, remove_dir};
+use super::leader_proxy::Gate;
 use super::local::Started;
 use super::manager::{Manager, Membership, Parts};
 use super::setup::bind;
@@ -29,14 +29,14 @@ use crate::api::control_client::ControlClient;
 use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{self, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
 use crate::ca::Outside;
+use crate::env::Clock;
 use crate::error::{chain, kind_of};
 use crate::executor::ExecutorError;
 use crate::images::Exchange;
 use crate::model::{NodeAuthority, NodeRole};
 use crate::raft::{RaftNode, SystemFiles};
 use crate::store::{Store, View};
-use crate::surroundings::Clock;
-use crate::wire::{Caller, Lane, Managers, Peers, Tls};
+use crate::transport::{Caller, Lane, Managers, Peers, Tls};
 
 /// So often the machine is cleared of a swarm that it leaves, if it does not succeed before.
 const CLEAR_ATTEMPTS: u32 = 3;
@@ -368,7 +368,7 @@ impl Active {
                 let channel = self.managers.channel(Lane::Calls).await.map_err(|error| error.to_string())?;
                 match DispatcherClient::new(channel).sign_off(api::SignOffRequest {}).await {
                     Ok(_) => return Ok(()),
-                    Err(status) => tracing::debug!(reason = crate::wire::explain(&status), "not signed off there"),
+                    Err(status) => tracing::debug!(reason = crate::transport::explain(&status), "not signed off there"),
                 }
                 self.managers.failed();
             }
@@ -429,7 +429,7 @@ impl Active {
             match client.leave_raft(request).await {
                 // It was demoted or removed, and has not heard of it yet.
                 Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(()),
-                left => left.map(drop).map_err(|status| crate::wire::explain(&status)),
+                left => left.map(drop).map_err(|status| crate::transport::explain(&status)),
             }
         };
         // Another leader first, then out of the voters and out of the members.
@@ -705,6 +705,8 @@ fn refusal(raft: &RaftNode) -> String {
             "Removing this node leaves {} managers out of {all}. Without a Raft quorum your swarm will be inaccessible. ",
             reachable.saturating_sub(1)
         ));
+    } else {
+        text.push_str("Demote it first with `skep node demote`. ");
     }
     text.push_str(
         "The only way to restore a swarm that has lost consensus is to reinitialize it with `--force-new-cluster`; \

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use super::setup::Addresses;
 use super::state::{Own, State};
-use crate::wire::{address_towards, join_host_port};
+use crate::transport::{address_towards, join_host_port};
 
 /// Where a machine's way out begins when it knows no other manager (RFC 5737: nobody has it, and nothing is sent).
 const OUTSIDE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);

@@ -15,8 +15,8 @@ use crate::error;
 use crate::model::NodeRole;
 use crate::raft::RaftNode;
 use crate::store::{Store, View};
-use crate::wire::access::{Access, Place, allows, rule};
-use crate::wire::{Caller, Complaints, Peer};
+use crate::transport::access::{Access, Place, allows, rule};
+use crate::transport::{Caller, Complaints, Peer};
 
 /// Whom a manager speaks for when it passes a request on; from others it means nothing.
 pub(super) const CALLER: &str = "skep-caller";

@@ -12,6 +12,7 @@ use super::NodeError;
 use super::layout::{context, write_private};
 use crate::api::{InitRequest, StoreAction, StoreTransaction, object, store_action};
 use crate::ca;
+use crate::env::Surroundings;
 use crate::model::subnet::overlap;
 use crate::model::{
     Annotations, Cluster, ClusterSpec, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, ManagerStatus,
@@ -19,8 +20,7 @@ use crate::model::{
 };
 use crate::raft::DiskKey;
 use crate::store::{ApplyError, LEVEL, TRANSACTION_ACTIONS_MAX, View, create, packed};
-use crate::surroundings::Surroundings;
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 const CONTEXT: &[u8] = b"bootstrap 1";
 const DEFAULT_POOL: &str = "10.0.0.0/8";

@@ -24,20 +24,20 @@ use tracing::Instrument;
 
 use super::NodeError;
 use super::active::Active;
-use super::gate::{is_undecided, lane, noted, request_span};
+use super::health::Vitals;
 use super::layout::{context, make_dir};
-use super::vitals::Vitals;
+use super::leader_proxy::{is_undecided, lane, noted, request_span};
 use crate::api::local_server::{Local, LocalServer};
 use crate::api::{
     InfoRequest, InfoResponse, InitRequest, InitResponse, JoinRequest, JoinResponse, LeaveRequest, LeaveResponse,
     LocalState, QuorumRequest, QuorumResponse, UnlockRequest, UnlockResponse,
 };
 use crate::client::TARGET_NODE;
+use crate::env::Clock;
 use crate::error::{Error, kind_of};
 use crate::model::NodeRole;
-use crate::surroundings::Clock;
-use crate::wire::access::has_stand_in;
-use crate::wire::{Caller, Lane, Peer};
+use crate::transport::access::has_stand_in;
+use crate::transport::{Caller, Lane, Peer};
 
 const NO_SWARM: &str = "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to connect this \
                         node to swarm and try again.";

@@ -13,7 +13,7 @@ use tonic::service::Routes;
 
 use super::NodeError;
 use super::bootstrap;
-use super::gate::Gate;
+use super::leader_proxy::Gate;
 use super::lock;
 use super::roles;
 use super::state::{Files, State};
@@ -29,15 +29,16 @@ use crate::ca::{CaService, Outside};
 use crate::client::REQUEST_BYTES_MAX;
 use crate::control::ControlService;
 use crate::dispatcher::{Dispatcher, Excuse};
+use crate::env::Surroundings;
 use crate::images::Broker;
 use crate::logs::LogBroker;
 use crate::model::{ManagerStatus, NodeId};
 use crate::raft::{FileSystem, Leadership, Member, MembershipService, Node, Port, RaftNode, RaftSettings};
 use crate::scheduler::{Hearsay, Merits};
 use crate::store::{LEVEL, ProposeError, Store};
-use crate::surroundings::Surroundings;
 use crate::timing::Timing;
-use crate::wire::{self, Lane, Managers, Peers, Tls};
+use crate::transport;
+use crate::transport::{Lane, Managers, Peers, Tls};
 
 /// What a manager is made of.
 #[derive(Clone)]
@@ -136,7 +137,7 @@ impl Manager {
         let (parts, gate, stop) = (self.parts.clone(), self.gate.clone(), self.stop.clone());
         self.tasks.spawn(async move {
             let clock = parts.surroundings.clock;
-            if let Err(error) = wire::serve(listener, parts.tls, parts.timing, clock, gate, stop).await {
+            if let Err(error) = transport::serve(listener, parts.tls, parts.timing, clock, gate, stop).await {
                 tracing::error!(error = %crate::error::chain(&error), "the manager's port is no longer served");
             }
         });
@@ -212,7 +213,7 @@ async fn join_raft(
                 membership.send_replace(Membership::Removed);
                 return;
             }
-            let reason = wire::explain(&status);
+            let reason = transport::explain(&status);
             tracing::warn!(reason, "not yet a member of raft");
             membership.send_replace(Membership::Joining(reason));
             parts.managers.failed();
@@ -235,7 +236,7 @@ async fn announce(raft: &Arc<RaftNode>, parts: &Parts, refusal: &watch::Sender<S
             let node = Node { node_id: parts.state.node_id.clone(), addr: addr.clone() };
             raft.add_member(raft.id(), node).await.map_err(|error| error.to_string())
         } else {
-            ask_to_join(raft, parts).await.map_err(|status| wire::explain(&status))
+            ask_to_join(raft, parts).await.map_err(|status| transport::explain(&status))
         };
         match told {
             Ok(()) => tracing::info!(addr, "the managers know this one's new address"),
@@ -261,7 +262,7 @@ async fn tell_trouble(raft: &RaftNode, parts: &Parts, stop: &CancellationToken) 
         // A leader says it itself where it is asked: it may be unable to note it.
         let is_news = noted.is_some_and(|noted| noted.trouble != trouble) && !raft.leadership().borrow().leading;
         if is_news && let Err(status) = ask_to_join(raft, parts).await {
-            tracing::debug!(reason = wire::explain(&status), "the leader does not know of this manager's trouble");
+            tracing::debug!(reason = transport::explain(&status), "the leader does not know of this manager's trouble");
         }
         // Cancel safe: both arms only wait.
         tokio::select! {

@@ -8,24 +8,24 @@ mod active;
 mod addresses;
 mod admission;
 mod bootstrap;
-mod gate;
+mod health;
 mod keys;
 mod layout;
+mod leader_proxy;
 mod local;
 mod lock;
-#[cfg(any(test, feature = "sim"))]
-mod lone;
 mod manager;
 mod restore;
 mod roles;
 mod setup;
-mod state;
-mod vitals;
-
-pub use layout::{is_joined, socket_path};
 #[cfg(any(test, feature = "sim"))]
-pub(crate) use lone::{Lone, Machine, found};
-pub use vitals::Vitals;
+mod sim_manager;
+mod state;
+
+pub use self::health::Vitals;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) use self::sim_manager::{Lone, Machine, found};
+pub use layout::{is_joined, socket_path};
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,10 +41,10 @@ use tracing::Instrument;
 
 use crate::api::{LeaveResponse, UnlockResponse};
 use crate::ca::{Outside, UnlockKey};
+use crate::env::Surroundings;
 use crate::executor::Executor;
-use crate::surroundings::Surroundings;
 use crate::timing::Timing;
-use crate::wire::Tls;
+use crate::transport::Tls;
 use active::Active;
 use layout::Layout;
 use local::{Command, LocalService, Standing};
@@ -121,7 +121,7 @@ pub enum NodeError {
     Ca(#[from] crate::ca::CaError),
     /// Connections.
     #[error(transparent)]
-    Wire(#[from] crate::wire::WireError),
+    Wire(#[from] crate::transport::WireError),
     /// The unix socket cannot be served.
     #[error("cannot serve the control socket")]
     Socket(#[source] tonic::transport::Error),

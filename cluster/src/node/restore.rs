@@ -14,7 +14,7 @@ use crate::api::{InitRequest, RestoreFrom, StoreTransaction};
 use crate::ca::{self, Issued};
 use crate::model::{Node, NodeRole, NodeSpec};
 use crate::store::{View, create, update};
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 /// Makes the files of the first manager.
 ///

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::env::Clock;
 use crate::model::{Node, NodeRole};
 use crate::raft::RaftNode;
 use crate::store::{ProposeError, Store, update};
-use crate::surroundings::Clock;
 use crate::timing::{LOOKS_APART, Timing};
 
 /// Works until `stop`.

@@ -15,7 +15,8 @@ use crate::DEFAULT_PORT;
 use crate::api::{InitRequest, JoinRequest};
 use crate::ca::{self, Application, CaError, Issued, JoinToken, NodeKey};
 use crate::model::{NodeRole, is_data_path};
-use crate::wire::{self, Caller, WireError};
+use crate::transport;
+use crate::transport::{Caller, WireError};
 
 /// Addresses of a node, in the form in which they are kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,7 +144,7 @@ async fn first_certificate(
 ) -> Result<(Vec<u8>, Issued), CaError> {
     let clock = &config.surroundings.clock;
     let root = ca::fetch_root(remote, token, config.timing, clock).await?;
-    let channel = wire::channel_with(remote, config.timing, clock, wire::pinned_client(&root, clock)?)?;
+    let channel = transport::channel_with(remote, config.timing, clock, transport::pinned_client(&root, clock)?)?;
     let issued = ca::request_certificate(channel, remote, key, application, config.timing).await?;
     ca::check_current(&issued.chain_pem, clock.now())?;
     Ok((root, issued))
@@ -153,11 +154,11 @@ async fn first_certificate(
 fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeError> {
     let unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if addresses.advertise.is_empty() || unspecified(&addresses.advertise) {
-        let target = wire::parse_address(remote, DEFAULT_PORT)?;
-        let own =
-            wire::address_towards(target).map_err(|source| WireError::Connect { addr: remote.to_owned(), source })?;
+        let target = transport::parse_address(remote, DEFAULT_PORT)?;
+        let own = transport::address_towards(target)
+            .map_err(|source| WireError::Connect { addr: remote.to_owned(), source })?;
         let port = addresses.listen.parse::<SocketAddr>().map_or(DEFAULT_PORT, |addr| addr.port());
-        addresses.advertise = wire::join_host_port(own, port);
+        addresses.advertise = transport::join_host_port(own, port);
     }
     if addresses.data_path.parse::<IpAddr>().map_or(true, |ip| ip.is_unspecified()) {
         addresses.data_path = host(&addresses.advertise);
@@ -171,11 +172,11 @@ fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeErr
 /// # Errors
 /// If one of them is no address, or cannot be used for what it is meant for.
 pub(super) fn addresses_of(listen: &str, advertise: &str, data_path: &str) -> Result<Addresses, NodeError> {
-    let mut listen = wire::parse_address(if listen.is_empty() { "0.0.0.0" } else { listen }, DEFAULT_PORT)?;
+    let mut listen = transport::parse_address(if listen.is_empty() { "0.0.0.0" } else { listen }, DEFAULT_PORT)?;
     let advertise = match advertise {
         "" if listen.ip().is_unspecified() => String::new(),
         "" => listen.to_string(),
-        text => wire::parse_address(text, listen.port())?.to_string(),
+        text => transport::parse_address(text, listen.port())?.to_string(),
     };
     // To docker, 0.0.0.0 means both families.
     if listen.ip().is_unspecified() && advertise.parse::<SocketAddr>().is_ok_and(|addr| addr.is_ipv6()) {
@@ -183,7 +184,7 @@ pub(super) fn addresses_of(listen: &str, advertise: &str, data_path: &str) -> Re
     }
     let data_path = match data_path {
         "" => host(&advertise),
-        text => wire::parse_address(text, DEFAULT_PORT)?.ip().to_string(),
+        text => transport::parse_address(text, DEFAULT_PORT)?.ip().to_string(),
     };
     check_data_path(&data_path)?;
     Ok(Addresses { listen: listen.to_string(), advertise, data_path })
@@ -209,8 +210,8 @@ fn host(addr: &str) -> String {
 /// # Errors
 /// If the address is none, or cannot be listened on.
 pub(super) async fn bind(listen: &str) -> Result<TcpListener, NodeError> {
-    let addr = wire::parse_address(listen, DEFAULT_PORT)?;
-    wire::listen(addr).await.map_err(|source| NodeError::Wire(WireError::Listen { addr, source }))
+    let addr = transport::parse_address(listen, DEFAULT_PORT)?;
+    transport::listen(addr).await.map_err(|source| NodeError::Wire(WireError::Listen { addr, source }))
 }
 
 /// Makes the node's directory with what `write` puts there.

@@ -13,10 +13,10 @@ use super::keys::Keys;
 use super::layout::{context, make_dir, remove_dir, write_private};
 use crate::api::ManagerPeer;
 use crate::ca::{Issued, NodeKey, UnlockKey};
+use crate::env::Clock;
 use crate::model::NodeAvailability;
 use crate::raft::DiskKey;
-use crate::surroundings::Clock;
-use crate::wire::{Credentials, identity_of};
+use crate::transport::{Credentials, identity_of};
 
 const VERSION: u32 = 1;
 

@@ -9,8 +9,8 @@ use super::slots::Slot;
 use super::task::create;
 use super::{Context, shut_down};
 use crate::api::StoreAction;
-use crate::brain::IdSource;
 use crate::model::{Node, NodeAvailability, Service, Task, TaskState, constraints};
+use crate::reconciler::IdSource;
 use crate::store::update;
 
 /// Tasks of a service that may be missing while nodes are drained, where it does not say.

@@ -7,8 +7,8 @@
 //! Everything is derived from committed objects, so a new leader goes on where the old one stopped. A service is looked at
 //! when something of it has changed, or when it is time: see [`attention`].
 
-mod attention;
 mod capacity;
+mod dirty_set;
 mod drain;
 pub(crate) mod global;
 pub(crate) mod jobs;
@@ -30,12 +30,12 @@ pub(crate) use reaper::Reaper;
 
 use std::collections::BTreeSet;
 
+use self::dirty_set::Attention;
 use crate::api::StoreAction;
-use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{Mode, Place, Service, Task, TaskState, renewed, within_new_limit};
+use crate::reconciler::{Brain, Decision, IdSource};
 use crate::store::{Reader, View, update as store_update};
 use crate::timing::Timing;
-use attention::Attention;
 use capacity::OverCapacity;
 
 /// The brain that keeps every service's tasks as its specification asks.
@@ -72,10 +72,10 @@ impl Brain for Orchestrator {
         let news = self.reader.read(view, now_ns);
         let crowded = self.over_capacity.follow(view, news.as_ref().map(|news| &news.nodes));
         let changed = news.map(|news| {
-            let mut changed = attention::touched_by_nodes(view, &news.altered);
+            let mut changed = dirty_set::touched_by_nodes(view, &news.altered);
             changed.extend(news.services);
             changed.extend(crowded);
-            let later = attention::that_come_after(view, &changed);
+            let later = dirty_set::that_come_after(view, &changed);
             changed.extend(later);
             changed
         });

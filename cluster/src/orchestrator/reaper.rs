@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use skep_common::duration::SECOND_NS;
 
-use super::attention::{Attention, with_tasks_on};
+use super::dirty_set::{Attention, with_tasks_on};
 use super::single::remembered_until_ns;
 use super::slots::{Slot, may_still_run, of_service};
 use crate::api::ObjectKind;
-use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{Cluster, HISTORY_DEFAULT, Node, Service, ServiceId, Task, TaskState};
+use crate::reconciler::{Brain, Decision, IdSource};
 use crate::store::{NodeGroup, Reader, View, remove, update};
 
 /// After so long without its node, a task is given up.

@@ -5,8 +5,8 @@ use super::task::{create, new};
 use super::update::deadline_ns;
 use super::{Context, shut_down};
 use crate::api::StoreAction;
-use crate::brain::{Decision, IdSource};
 use crate::model::{NodeId, Phase, Place, Service, Task, TaskState};
+use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
 /// The changes of a slot whose `newest` task is not lost, if it is moving: `older` are the other active ones.

@@ -14,10 +14,10 @@ use super::task::{create, new};
 use super::update::is_passed_over;
 use super::{Context, relocate, shut_down};
 use crate::api::StoreAction;
-use crate::brain::{Decision, IdSource};
 use crate::model::{
     Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, renewed,
 };
+use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
 /// Why a task is not as its service says.

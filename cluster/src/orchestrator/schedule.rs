@@ -5,9 +5,9 @@ use skep_common::duration::SECOND_NS;
 
 use super::{Context, task};
 use crate::api::StoreAction;
-use crate::brain::{Decision, IdSource};
 use crate::model::calendar::Calendar;
 use crate::model::{Overlap, Place, Service, Task, TaskState};
+use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
 /// A run is begun so much late at most, as after the loss of a leader; later it is missed.

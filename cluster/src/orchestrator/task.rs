@@ -2,10 +2,10 @@
 
 use super::Context;
 use crate::api::StoreAction;
-use crate::brain::IdSource;
 use crate::model::{
     Annotations, Endpoint, EndpointSpec, NodeId, Place, Service, Task, TaskId, TaskState, TaskStatus, ports_fit,
 };
+use crate::reconciler::IdSource;
 use crate::store::create as store_create;
 
 /// A new task of the service's present specification. With `waits`, it is only prepared until somebody lets it run, as is

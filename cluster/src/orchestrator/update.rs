@@ -9,11 +9,11 @@ use skep_common::duration::{self, SECOND_NS};
 
 use super::Context;
 use super::slots::Slot;
-use crate::brain::Decision;
 use crate::model::{
     MONITOR_DEFAULT_NS, NetworkId, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
     UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, renewed, replaces,
 };
+use crate::reconciler::Decision;
 use crate::store::View;
 
 /// How the status message of an automatic rollback begins. Its cause follows.

@@ -7,11 +7,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::codec::Agreed;
+use super::disk_full::is_full;
 use super::files::{FileSystem, OpenFile, context};
-use super::form::Agreed;
 use super::log::Memory;
 use super::record::{self, Record};
-use super::room::is_full;
 use super::{DiskKey, RaftError};
 
 pub(super) const HEADER: &[u8; 8] = b"SKEPLOG1";

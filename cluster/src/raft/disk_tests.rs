@@ -5,9 +5,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::*;
+use crate::env::{Chance, Seeded, Surroundings};
 use crate::raft::types::Transaction;
 use crate::sim::managers::{Disk as SimulatedDisk, Ill};
-use crate::surroundings::{Chance, Seeded, Surroundings};
 
 /// What a machine writes, and what it has to find again.
 struct Machine {

@@ -21,7 +21,7 @@ use super::log::Log;
 use super::network::{Answer, Network};
 use super::node::Leadership;
 use super::types::{Node, RaftId, TypeConfig};
-use crate::surroundings::{Clock, Surroundings};
+use crate::env::{Clock, Surroundings};
 use crate::timing::Timing;
 
 /// What a [`PreVote`] shows of another member, also where only one of the two can call the other.

@@ -12,7 +12,7 @@ use skep_common::files::{self, Durability, FileError};
 
 use super::RaftError;
 use super::thread::Thread;
-use crate::surroundings::{Work, done};
+use crate::env::{Work, done};
 
 /// What is done with files. All of it blocks, but for [`FileSystem::begin`].
 pub(crate) trait FileSystem: Debug + Send + Sync + 'static {

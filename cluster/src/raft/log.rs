@@ -20,15 +20,15 @@ use openraft::{AnyError, EntryPayload, LogId, LogState, RaftLogReader, StorageEr
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
+use super::codec::Agreed;
 use super::disk::{self, Disk};
+use super::disk_full::Room;
 use super::files;
-use super::form::Agreed;
 use super::record::{LogEntry, Record};
-use super::room::Room;
 use super::snapshot::SnapshotFile;
 use super::{DiskKey, RaftError, RaftId, TypeConfig};
 use crate::api::{LogPosition, StoreTransaction};
-use crate::surroundings::done;
+use crate::env::done;
 
 /// Entries of so many bytes, before they are encoded, are one record when the log is rewritten.
 const REWRITE_BYTES_MAX: usize = 16 << 20;

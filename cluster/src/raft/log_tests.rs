@@ -5,10 +5,10 @@ use openraft::storage::RaftLogStorageExt;
 use openraft::{CommittedLeaderId, Entry, EntryPayload};
 
 use super::*;
+use crate::env::Surroundings;
 use crate::raft::SystemFiles;
 use crate::raft::record::FRAME;
 use crate::raft::types::Transaction;
-use crate::surroundings::Surroundings;
 
 fn entry(index: u64) -> LogEntry {
     let payload = EntryPayload::Normal(Transaction(format!("transaction {index}").into_bytes().into()));

@@ -12,14 +12,14 @@ use openraft::{
 use prost::Message;
 use tokio::sync::watch;
 
+use super::codec::Agreed;
+use super::disk_full::Room;
 use super::files;
-use super::form::Agreed;
-use super::room::Room;
 use super::snapshot::{SnapshotFile, Stored};
 use super::{Node, Outcome, RaftError, RaftId, TypeConfig};
 use crate::api::StoreTransaction;
+use crate::env::{Chance, SystemChance};
 use crate::store::{ApplyError, View};
-use crate::surroundings::{Chance, SystemChance};
 
 type Failure = StorageError<RaftId>;
 
@@ -279,11 +279,11 @@ mod tests {
 
     use super::*;
     use crate::api::{StoreAction, store_action};
+    use crate::env::Surroundings;
     use crate::raft::log::Log;
     use crate::raft::types::Transaction;
     use crate::raft::{DiskKey, SystemFiles};
     use crate::store::create;
-    use crate::surroundings::Surroundings;
 
     struct OnDisk;
 

@@ -20,7 +20,7 @@ use crate::api::{
 };
 use crate::model::{self, ManagerStatus, NodeRole};
 use crate::store::{LEVEL, ProposeError, Store, update};
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 /// Removed numbers that are remembered.
 const REMOVED_MAX: usize = 1000;
@@ -315,7 +315,7 @@ impl RaftNode {
             Ok(_) => Ok(()),
             Err(status) => {
                 self.settings.peers.forget(addr);
-                Err(unreachable(crate::wire::explain(&status)))
+                Err(unreachable(crate::transport::explain(&status)))
             }
         }
     }
@@ -354,7 +354,7 @@ impl RaftNode {
             Err(status) if status.code() == Code::PermissionDenied => Ok(true),
             // An earlier release does not say.
             Err(status) if status.code() == Code::Unimplemented => Ok(false),
-            Err(status) => Err(unreachable(crate::wire::explain(&status))),
+            Err(status) => Err(unreachable(crate::transport::explain(&status))),
         }
     }
 

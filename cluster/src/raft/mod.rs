@@ -6,33 +6,33 @@
 //!
 //! **A member's number is never used again**: who lost its disk joins under a new one.
 
+mod codec;
 mod disk;
+mod disk_full;
 mod election;
+mod encryption;
 mod files;
-mod form;
 mod log;
 mod machine;
 mod membership;
 mod network;
 mod node;
 mod one_way;
-mod port;
+mod reachability;
 mod record;
-mod room;
-mod seal;
 mod service;
 mod snapshot;
 mod thread;
 mod types;
 
+pub(crate) use self::encryption::DiskKey;
+pub(crate) use self::reachability::Port;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use files::OpenFile;
 pub(crate) use files::{FileSystem, SystemFiles};
 pub(crate) use machine::read as read_whole;
 pub(crate) use membership::MembershipService;
 pub(crate) use node::{Leadership, Member, RaftNode, RaftSettings};
-pub(crate) use port::Port;
-pub(crate) use seal::DiskKey;
 pub(crate) use service::RaftService;
 pub(crate) use types::{Node, Outcome, RaftId, TypeConfig};
 

@@ -19,15 +19,15 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::codec::Form;
 use super::election::PreVote;
-use super::form::Form;
 use super::log::Tip;
 use super::types::{Node, RaftId, TypeConfig};
 use crate::api::RaftMessage;
 use crate::api::raft_client::RaftClient;
-use crate::surroundings::Clock;
+use crate::env::Clock;
 use crate::timing::Timing;
-use crate::wire::{Lane, Peers};
+use crate::transport::{Lane, Peers};
 
 /// Largest raft message: a snapshot's part or a batch of entries, encoded.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -229,7 +229,7 @@ impl Line {
         let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
         match &answer {
             Ok(answer) => self.heard.note(self.target, &self.addr, answer.get_ref()),
-            Err(status) => self.heard.note_silence(self.target, &self.addr, &crate::wire::explain(status)),
+            Err(status) => self.heard.note_silence(self.target, &self.addr, &crate::transport::explain(status)),
         }
         Ok(answer?.into_inner().payload)
     }
@@ -404,8 +404,8 @@ mod tests {
     use openraft::{CommittedLeaderId, Vote};
 
     use super::*;
-    use crate::surroundings::{HandClock, SystemClock};
-    use crate::wire::WireError;
+    use crate::env::{HandClock, SystemClock};
+    use crate::transport::WireError;
 
     #[test]
     fn a_manager_with_other_time_limits_is_named_once() {

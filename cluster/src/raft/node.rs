@@ -14,21 +14,22 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::codec::Agreed;
+use super::disk_full;
+use super::disk_full::Room;
 use super::election::{Contact, Elections};
 use super::files::{FileSystem, context};
-use super::form::Agreed;
 use super::log::Log;
 use super::machine::Machine;
 use super::network::{Heard, Network};
-use super::room::{self, Room};
 use super::snapshot::SnapshotFile;
 use super::types::{Node, RaftId, Transaction, TypeConfig};
 use super::{DiskKey, RaftError, RaftService};
 use crate::api::{PositionResponse, StoreAction, StoreTransaction};
+use crate::env::{Clock, Elapsed, Surroundings};
 use crate::store::{ProposeError, Store, View, level_of, understood};
-use crate::surroundings::{Clock, Elapsed, Surroundings};
 use crate::timing::Timing;
-use crate::wire::Peers;
+use crate::transport::Peers;
 
 /// Entries that are kept behind a snapshot for followers who are a little late.
 const ENTRIES_KEPT: u64 = 500;
@@ -391,7 +392,9 @@ impl RaftNode {
             return Ok(());
         }
         match self.log.make_room(bytes).await {
-            Err(error) if room::is_full(&error) => Err(ProposeError::Full(room::words(&self.settings.dir.join("log")))),
+            Err(error) if disk_full::is_full(&error) => {
+                Err(ProposeError::Full(disk_full::words(&self.settings.dir.join("log"))))
+            }
             Err(error) => Err(ProposeError::Stopped(error.to_string())),
             Ok(()) => Ok(()),
         }

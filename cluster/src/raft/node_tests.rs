@@ -17,14 +17,14 @@ use crate::api::ca_server::CaServer;
 use crate::api::raft_membership_server::RaftMembershipServer;
 use crate::api::raft_server::{Raft as Rpc, RaftServer};
 use crate::ca::{CaService, NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
+use crate::env::{Seeded, Surroundings};
 use crate::model::{Cluster, ClusterSpec, NodeRole, Task};
 use crate::raft::membership::MembershipError;
 use crate::raft::types::TypeConfig;
-use crate::raft::{MembershipService, SystemFiles, form};
+use crate::raft::{MembershipService, SystemFiles, codec};
 use crate::sim::managers::Disk;
 use crate::store::{LEVEL, create};
-use crate::surroundings::{Seeded, Surroundings};
-use crate::wire::{Caller, Credentials, Peer, Tls};
+use crate::transport::{Caller, Credentials, Peer, Tls};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -60,7 +60,7 @@ impl Choosy {
 impl Rpc for Choosy {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         self.hear()?;
-        let message: AppendEntriesRequest<TypeConfig> = form::read(&request.get_ref().payload).unwrap();
+        let message: AppendEntriesRequest<TypeConfig> = codec::read(&request.get_ref().payload).unwrap();
         if self.takes_nothing.load(Ordering::Relaxed) && !message.entries.is_empty() {
             return Err(Status::unavailable("not now"));
         }
@@ -126,7 +126,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         .add_service(RaftMembershipServer::new(MembershipService::new(node.clone())))
         .prepare();
     let stop = CancellationToken::new();
-    let served = tokio::spawn(crate::wire::serve(
+    let served = tokio::spawn(crate::transport::serve(
         listener,
         tls,
         Timing::default(),
@@ -171,7 +171,7 @@ async fn lonely(files: Arc<dyn FileSystem>) -> Arc<RaftNode> {
         key: Arc::new(DiskKey::new(&[9; 32]).unwrap()),
         node_id: "a".into(),
         addr: "10.0.0.1:2377".into(),
-        peers: Arc::new(Peers::over(|addr| Err(crate::wire::WireError::Address(addr.into())))),
+        peers: Arc::new(Peers::over(|addr| Err(crate::transport::WireError::Address(addr.into())))),
         timing: Timing::default(),
         surroundings: Surroundings::system(),
         snapshot_interval: 20,
@@ -253,7 +253,7 @@ async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
 #[test]
 fn a_part_of_a_snapshot_gets_over_a_megabit_link_in_time() {
     let part = vec![u8::MAX; usize::try_from(SNAPSHOT_PART_BYTES).unwrap()];
-    let bits = 8 * form::Form::Json.write(&part).unwrap().len() as u64;
+    let bits = 8 * codec::Form::Json.write(&part).unwrap().len() as u64;
     assert!(Duration::from_micros(bits) < Timing::default().request() / 2);
 }
 
@@ -543,7 +543,7 @@ async fn a_new_member_has_no_vote_before_it_has_caught_up() {
         Routes::new(CaServer::new(CaService::new(first.node.clone(), Surroundings::system(), root_pem.to_vec())))
             .prepare();
     let stop = CancellationToken::new();
-    tokio::spawn(crate::wire::serve(
+    tokio::spawn(crate::transport::serve(
         listener,
         tls,
         Timing::default(),

@@ -6,8 +6,9 @@
 use openraft::{Entry, LogId, Vote};
 use serde::{Deserialize, Serialize};
 
-use super::form::{self, Form};
-use super::seal::SEAL_BYTES;
+use super::codec;
+use super::codec::Form;
+use super::encryption::SEAL_BYTES;
 use super::{DiskKey, RaftId, TypeConfig};
 
 const MARK: &[u8; 4] = b"\xf5rec";
@@ -65,7 +66,7 @@ pub(super) fn read(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record
         return None;
     }
     let plain = key.open(&number.to_le_bytes(), rest.get(..length)?).ok()?;
-    let record = form::read(&plain).ok()?;
+    let record = codec::read(&plain).ok()?;
     Some((record, FRAME + length))
 }
 

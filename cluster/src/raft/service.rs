@@ -5,14 +5,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::{Request, Response, Status};
 
+use super::codec;
 use super::election::{Elections, PreVote};
-use super::form;
 use super::network::{Answer, MESSAGE_BYTES_MAX};
 use super::types::{RaftId, TypeConfig};
 use crate::api::RaftMessage;
 use crate::api::raft_server::{Raft, RaftServer};
 use crate::store::LEVEL;
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 /// The service `Raft`. The caller has been found to be a manager before it gets here.
 pub(crate) struct RaftService {
@@ -36,7 +36,7 @@ impl RaftService {
         if message.to != self.id {
             return Err(Status::not_found("another member is meant: this address was given to a new manager"));
         }
-        form::read(&message.payload).map_err(|error| Status::invalid_argument(format!("not a raft message: {error}")))
+        codec::read(&message.payload).map_err(|error| Status::invalid_argument(format!("not a raft message: {error}")))
     }
 
     fn encode<T: Serialize>(&self, answer: &T) -> Result<Response<RaftMessage>, Status> {

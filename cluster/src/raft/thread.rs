@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 
-use crate::surroundings::Work;
+use crate::env::Work;
 
 /// Does one thing after the other. It ends when it is dropped.
 #[derive(Debug)]

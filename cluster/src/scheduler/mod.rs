@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use skep_common::duration::SECOND_NS;
 
-use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{NodeId, Place, Service, ServiceId, Task, TaskState};
+use crate::reconciler::{Brain, Decision, IdSource};
 use crate::store::{Reader, View, update};
 use filters::{Filter, Refusal};
 use neighbours::{Demands, Pull};

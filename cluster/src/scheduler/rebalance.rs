@@ -15,8 +15,8 @@ use super::neighbours::Demands;
 use super::nodes::{NodeInfo, survey};
 use super::rank::Queue;
 use super::{Merits, taste};
-use crate::brain::{Brain, Decision, IdSource};
 use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Place, Rebalance, Service, Task};
+use crate::reconciler::{Brain, Decision, IdSource};
 use crate::store::{ServiceGroup, TRANSACTION_ACTIONS_MAX, View, update};
 
 /// Between two looks at a service that is to be kept even.

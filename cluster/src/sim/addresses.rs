@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::allocator::Allocator;
-use crate::brain::Brain;
+use crate::env::Chance;
 use crate::model::{Cluster, IpamConfig, Network, NodeAvailability, TaskState, UpdateConfig, UpdateOrder};
 use crate::orchestrator::{Orchestrator, Reaper};
+use crate::reconciler::Brain;
 use crate::store::update;
-use crate::surroundings::Chance;
 
 /// A network of six hosts, the first of which is its gateway.
 fn add_tiny(world: &mut World, name: &str, subnet: &str) {

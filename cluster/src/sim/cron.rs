@@ -1,12 +1,12 @@
 //! Jobs that the clock starts.
 
 use super::*;
-use crate::brain::Brain;
 use crate::model::{
     DependencyCondition, Mode, NodeAvailability, Overlap, ReplicatedJob, RestartCondition, RestartPolicy, Schedule,
     ServiceSpec, Task, TaskState,
 };
 use crate::orchestrator::Orchestrator;
+use crate::reconciler::Brain;
 
 const MINUTE: i64 = 60 * SECOND;
 

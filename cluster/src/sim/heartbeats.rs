@@ -17,11 +17,11 @@ use super::managers::VirtualClock;
 use crate::api::dispatcher_server::Dispatcher as Service;
 use crate::api::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
 use crate::dispatcher::Dispatcher;
+use crate::env::{Clock, Surroundings, SystemChance};
 use crate::model::{NetworkReport, Node, NodeState, Task, TaskState, TaskStatus};
 use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View, create, update};
-use crate::surroundings::{Clock, Surroundings, SystemChance};
 use crate::timing::Timing;
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 /// Commits late, or nothing.
 struct Hampered {

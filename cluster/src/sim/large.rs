@@ -15,9 +15,9 @@ use crate::api::{CreateNetworkRequest, SplicedAssignments};
 use crate::dispatcher::assignments::Sent;
 use crate::dispatcher::status::Reports;
 use crate::dispatcher::tables::{Concerned, Directory};
+use crate::env::Chance;
 use crate::model::{Annotations, NetworkSpec, NodeId, TaskId, TaskState, TaskStatus};
 use crate::store::{Changed, Packed, Store, TRANSACTION_ACTIONS_MAX, View, packed};
-use crate::surroundings::Chance;
 
 /// The world.
 pub struct Large {

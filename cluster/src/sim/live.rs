@@ -23,6 +23,7 @@ use crate::api::dispatcher_server::DispatcherServer;
 use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::*;
 use crate::dispatcher::Dispatcher;
+use crate::env::Surroundings;
 use crate::leader::run_leader;
 use crate::logs::{LogBroker, NODE_DEPTH, Said};
 use crate::model::{
@@ -31,10 +32,9 @@ use crate::model::{
 };
 use crate::scheduler::Merits;
 use crate::store::{MemoryStore, Store, Turn, View, create, remove, update};
-use crate::surroundings::Surroundings;
 use crate::timing::Timing;
+use crate::transport::{Caller, Lane, Managers, Peers};
 use crate::usage::Looks;
-use crate::wire::{Caller, Lane, Managers, Peers};
 
 /// A leader on a port of its own. Plain text: who calls stands in the user agent instead of a certificate.
 pub(super) struct Leader {

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::brain::Brain;
 use crate::model::{
     Affinity, Cluster, Device, Hook, Mode, NodeAvailability, Placement, PlacementStrategy, Platform, PublishMode,
     ResourceUnits, RestartCondition, RestartPolicy, ServiceSpec, Task, TaskState,
 };
 use crate::orchestrator::Orchestrator;
+use crate::reconciler::Brain;
 use crate::scheduler::Scheduler;
 use crate::store::{LEVEL, create, update};
 

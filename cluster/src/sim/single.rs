@@ -14,11 +14,11 @@ use tonic::transport::Channel;
 use super::*;
 use crate::agent::{Agent, AgentConfig, ConnectError, ManagerLink};
 use crate::api::{self, ObjectKind};
+use crate::env::{Clock, HandClock, Surroundings, SystemChance};
 use crate::model::{NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder};
 use crate::store::remove;
-use crate::surroundings::{Clock, HandClock, Surroundings, SystemChance};
 use crate::timing::Timing;
-use crate::wire::Lane;
+use crate::transport::Lane;
 
 fn single(replicas: u64) -> ServiceSpec {
     let mut spec = replicated(replicas, "v0");

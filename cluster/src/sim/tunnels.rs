@@ -14,8 +14,8 @@ use crate::error::Error;
 use crate::logs::Parts;
 use crate::model::{Task, TunnelEnd, TunnelProgram};
 use crate::store::Store;
+use crate::transport::Lane;
 use crate::tunnel::{DEPTH, Tunnel, part};
-use crate::wire::Lane;
 
 fn only_task(swarm: &Swarm) -> Task {
     let view = swarm.store.view();

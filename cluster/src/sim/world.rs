@@ -21,18 +21,18 @@ use crate::api::{
     CreateServiceRequest, RebalanceServiceRequest, RemoveServiceRequest, StoreAction, UpdateNodeRequest,
     UpdateServiceRequest,
 };
-use crate::brain::Brain;
 use crate::control::ControlService;
 use crate::dispatcher::status::reported;
+use crate::env::{Chance, Clock, HandClock, Surroundings};
 use crate::logs::LogBroker;
 use crate::model::{
     Annotations, Cluster, ClusterSpec, Network, NetworkSpec, Node, NodeAvailability, NodeState, NodeStatus, Place,
     ServiceSpec, Task, TaskId, TaskState, TaskStatus,
 };
 use crate::orchestrator::{Orchestrator, Reaper};
+use crate::reconciler::Brain;
 use crate::scheduler::{Rebalancer, Scheduler};
 use crate::store::{MemoryStore, Store, TRANSACTION_ACTIONS_MAX, View, create, update};
-use crate::surroundings::{Chance, Clock, HandClock, Surroundings};
 use crate::timing::Timing;
 
 impl Brains {

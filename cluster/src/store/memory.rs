@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::{LEVEL, ProposeError, Store, View, level_of, understood};
 use crate::api::{StoreAction, StoreTransaction};
-use crate::surroundings::{Clock, SystemClock};
+use crate::env::{Clock, SystemClock};
 
 /// Commits at once what fits, exactly as the replicated state machine would.
 #[derive(Debug)]

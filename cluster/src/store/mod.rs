@@ -1,27 +1,29 @@
 //! The replicated state: [`View`] is an immutable snapshot, changed only by committed raft entries.
 
+mod batch;
+mod change_log;
+mod debounce_bypass;
+mod events;
 mod groups;
-mod happened;
-mod level;
 mod memory;
 mod names;
-mod pack;
 mod reader;
-mod recent;
 mod requests;
-mod urgency;
+mod schema_version;
 mod view;
 
-pub(crate) use groups::{NodeGroup, ServiceGroup};
-pub(crate) use happened::{converged, remembered};
-pub(crate) use level::{LEVEL, NotYet, check as check_level, check_since, left_out, level_of, understood};
-pub(crate) use memory::MemoryStore;
 #[cfg(test)]
-pub(crate) use pack::TRANSACTION_BYTES_MAX;
-pub(crate) use pack::{Packed, TRANSACTION_ACTIONS_MAX, packed};
+pub(crate) use self::batch::TRANSACTION_BYTES_MAX;
+pub(crate) use self::batch::{Packed, TRANSACTION_ACTIONS_MAX, packed};
+pub(crate) use self::change_log::{Changed, ObjectId, Recent};
+pub(crate) use self::debounce_bypass::Haste;
+pub(crate) use self::events::{converged, remembered};
+pub(crate) use self::schema_version::{
+    LEVEL, NotYet, check as check_level, check_since, left_out, level_of, understood,
+};
+pub(crate) use groups::{NodeGroup, ServiceGroup};
+pub(crate) use memory::MemoryStore;
 pub(crate) use reader::{News, Reader};
-pub(crate) use recent::{Changed, ObjectId, Recent};
-pub(crate) use urgency::Haste;
 pub(crate) use view::{ApplyError, Table, View};
 
 use std::sync::Arc;

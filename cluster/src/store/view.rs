@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
+use super::change_log::{Changed, ObjectId, Recent};
+use super::events;
+use super::events::Told;
 use super::groups::{NodeGroup, ServiceGroup};
-use super::happened::{self, Told};
 use super::names::NamedTable;
-use super::recent::{Changed, ObjectId, Recent};
 use super::requests::Requests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::model::{
@@ -365,9 +366,9 @@ impl View {
         let before: BTreeMap<&ObjectId, Option<Told>> = changed.iter().map(|id| (id, Told::find(self, id))).collect();
         self.carry_out(&transaction.actions, version, transaction.time_ns);
         let told = before.into_iter().filter_map(|(id, before)| {
-            happened::event(id, before.as_ref(), Told::find(self, id).as_ref(), transaction.time_ns)
+            events::event(id, before.as_ref(), Told::find(self, id).as_ref(), transaction.time_ns)
         });
-        let (of_tasks, others) = told.partition(happened::is_of_task);
+        let (of_tasks, others) = told.partition(events::is_of_task);
         self.events.note(version, others, EVENTS_MAX);
         self.task_events.note(version, of_tasks, EVENTS_MAX);
         if changed.iter().any(|id| matches!(id, ObjectId::Service(_))) {

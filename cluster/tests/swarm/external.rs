@@ -21,7 +21,7 @@ use skep_cluster::api::{
     ClusterSpec, ExternalCa, GetClusterRequest, NodeRole, RootCa, RotateRoot, UpdateClusterRequest,
 };
 use skep_cluster::ca::{NODE_VALIDITY, RootKey, new_root, sign_node};
-use skep_cluster::wire::Caller;
+use skep_cluster::transport::Caller;
 use skep_common::ErrorKind;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;

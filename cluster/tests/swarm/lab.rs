@@ -14,9 +14,9 @@ use skep_cluster::api::{
     NodeSpec, NodeState, ReplicatedService, Service, ServiceSpec, TaskSpec, UpdateNodeRequest, service_spec,
 };
 use skep_cluster::client::Client;
+use skep_cluster::env::{Clock, Surroundings};
 use skep_cluster::node::{NodeConfig, NodeError, Vitals, run_until, socket_path};
 use skep_cluster::sim::Machine;
-use skep_cluster::surroundings::{Clock, Surroundings};
 use skep_cluster::timing::Timing;
 use skep_common::ErrorKind;
 use tempfile::TempDir;

@@ -18,9 +18,9 @@ use skep_cluster::api::{
     TaskStatusUpdate, UpdateTaskStatusRequest,
 };
 use skep_cluster::ca::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-use skep_cluster::surroundings::Surroundings;
+use skep_cluster::env::Surroundings;
 use skep_cluster::timing::Timing;
-use skep_cluster::wire::{Caller, Credentials, Peers, Tls};
+use skep_cluster::transport::{Caller, Credentials, Peers, Tls};
 use skep_common::ErrorKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -88,9 +88,9 @@ async fn every_kind_of_call_is_checked_against_the_certificate() {
     worker.join(&token, &manager).await.unwrap();
 
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let nobody = skep_cluster::wire::pinned_client(&trusted, &Surroundings::system().clock).unwrap();
+    let nobody = skep_cluster::transport::pinned_client(&trusted, &Surroundings::system().clock).unwrap();
     let nobody =
-        skep_cluster::wire::channel_with(&manager.addr, Timing::default(), &Surroundings::system().clock, nobody)
+        skep_cluster::transport::channel_with(&manager.addr, Timing::default(), &Surroundings::system().clock, nobody)
             .unwrap();
     let (out, not) = (Code::Unauthenticated, Code::PermissionDenied);
     assert_eq!(codes(nobody.clone()).await, [Code::Ok, out, out, out, out, out]);
@@ -171,9 +171,9 @@ async fn without_a_certificate_a_request_is_short_and_sent_at_once() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let nobody = skep_cluster::wire::pinned_client(&trusted, &Surroundings::system().clock).unwrap();
+    let nobody = skep_cluster::transport::pinned_client(&trusted, &Surroundings::system().clock).unwrap();
     let nobody =
-        skep_cluster::wire::channel_with(&manager.addr, Timing::default(), &Surroundings::system().clock, nobody)
+        skep_cluster::transport::channel_with(&manager.addr, Timing::default(), &Surroundings::system().clock, nobody)
             .unwrap();
     let issue = IssueCertificateRequest { csr_pem: vec![b'x'; 100 << 10], ..IssueCertificateRequest::default() };
     let refused = CaClient::new(nobody.clone()).issue_certificate(issue).await.unwrap_err();

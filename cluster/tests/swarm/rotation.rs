@@ -8,9 +8,9 @@ use skep_cluster::api::{
     GetClusterRequest, GetRootCaRequest, ListNodesRequest, Node, NodeRole, RemoveNodeRequest, RootCa, RotateRoot,
     UpdateClusterRequest,
 };
-use skep_cluster::surroundings::Surroundings;
+use skep_cluster::env::Surroundings;
 use skep_cluster::timing::Timing;
-use skep_cluster::wire::{Credentials, Peers, Tls};
+use skep_cluster::transport::{Credentials, Peers, Tls};
 use skep_common::ErrorKind;
 
 use crate::lab::{TestNode, eventually, is_ready, swarm};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use skep_common::names::is_object_name;
-use skep_common::programs::end_within;
+use skep_common::subprocess::end_within;
 
 use super::AuthError;
 use crate::registry::Credentials;

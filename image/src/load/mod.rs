@@ -336,7 +336,7 @@ mod tests {
             load(&store, archive(documents.chain([("layer.tar", layer.clone())])).as_slice(), None, None, &NoProgress)
         };
         assert_eq!(load(&sound).unwrap().len(), 1);
-        crate::hostile::each(&sound, |documents| {
+        skep_test_support::fuzz_json::each(&sound, |documents| {
             let loaded = load(&documents).unwrap_or_default();
             let known = store.list().unwrap();
             assert!(loaded.iter().all(|image| known.iter().any(|known| known.id == image.id)), "{loaded:?}");

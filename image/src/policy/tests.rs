@@ -134,7 +134,7 @@ fn hostile_policies_demand_something_or_are_refused() {
         "transports": {"docker": {"a.io/team": [signed], "*.io": accept}, "docker-daemon": {"": accept}},
     });
     assert!(demands(&sound.to_string(), "a.io/team/app").unwrap().is_some());
-    crate::hostile::each(&sound, |policy| _ = demands(&policy.to_string(), "a.io/team/app"));
+    skep_test_support::fuzz_json::each(&sound, |policy| _ = demands(&policy.to_string(), "a.io/team/app"));
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn a_bundle_counts_where_no_name_is_demanded() {
     named["signedIdentity"] = json!({"type": "matchRepository"});
     let error = check(named, &good).unwrap_err();
     assert!(error.contains("names no image") && error.contains("--new-bundle-format=false"), "{error}");
-    crate::hostile::each(&good, |bundle| _ = check(signed_by(&[&key]), &bundle));
+    skep_test_support::fuzz_json::each(&good, |bundle| _ = check(signed_by(&[&key]), &bundle));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::Sources;
 use super::error::PullError;
-use super::neighbours::Asked;
+use super::peers::Asked;
 use super::progress::{LayerEvent, Progress, telling};
 use crate::digest::Digest;
 use crate::manifest::Descriptor;

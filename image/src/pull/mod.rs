@@ -15,13 +15,13 @@
 
 mod error;
 mod layer;
-mod neighbours;
 mod options;
-mod permission;
+mod peers;
 mod progress;
+mod verify;
 
+pub use self::peers::Neighbour;
 pub use error::PullError;
-pub use neighbours::Neighbour;
 pub use options::PullOptions;
 pub(crate) use progress::telling;
 pub use progress::{LayerEvent, NoProgress, Progress};
@@ -34,19 +34,19 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 
+use self::peers::Neighbours;
 use crate::blocking::aside;
 use crate::config::{CONFIG_BYTES_MAX, ConfigDocument};
 use crate::digest::{Digest, ImageId};
+use crate::export::media_type_of;
 use crate::manifest::{
     Descriptor, INDEX_DEPTH_MAX, ImageManifest, MANIFEST_BYTES_MAX, Manifest, ManifestError, platforms_of,
 };
 use crate::platform::Platform;
-use crate::portable::media_type_of;
 use crate::reference::Reference;
 use crate::registry::{Repository, Target};
 use crate::store::{Holds, ImageRecord, ImageStore, StoreError, Work};
 use layer::LayerTask;
-use neighbours::Neighbours;
 
 /// What a pull did.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,7 +126,7 @@ pub async fn pull(
     let mut outline = outline(store, &sources, reference, options).await?;
     sources.repository.take_notes().iter().for_each(|note| progress.message(note));
     if let Some(demands) = &demands {
-        permission::check(demands, &outline.manifests, reference, options).await?;
+        verify::check(demands, &outline.manifests, reference, options).await?;
     }
     let digest = outline.manifests.first().map_or(outline.image.config.digest, |(digest, _)| *digest);
     let id = ImageId(outline.image.config.digest);

@@ -8,7 +8,7 @@ use flate2::write::GzEncoder;
 
 use super::PushError;
 use crate::digest::{Digest, Hasher, ImageId};
-use crate::portable::{Portable, is_plain};
+use crate::export::{Portable, is_plain};
 use crate::store::{ImageStore, IoContext, StoreError, Work};
 
 const BUFFER_BYTES: usize = 256 << 10;

@@ -20,8 +20,8 @@ use tokio::time::sleep;
 
 use crate::blocking::aside;
 use crate::digest::{Digest, ImageId};
+use crate::export::Portable;
 use crate::manifest::Descriptor;
-use crate::portable::Portable;
 use crate::pull::{LayerEvent, Progress, PullOptions, telling};
 use crate::reference::Reference;
 use crate::registry::{Place, Receiver, RegistryError, Upload};

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::ImageStore;
 use super::error::{IoContext, StoreError};
-use super::work::Work;
+use super::lease::Work;
 use crate::digest::Digest;
 
 impl ImageStore {

@@ -120,7 +120,7 @@ impl ImageStore {
         store(&path, &record, Durability::Volatile)?;
         if target.exists() {
             // What a power cut left, or a damaged disk. It is in no mount, as no image could be loaded with it.
-            super::work::remove_tree(&target)?;
+            super::lease::remove_tree(&target)?;
         }
         fs::rename(staged, &target).during("create", &target)
     }

@@ -24,22 +24,22 @@
 
 mod blobs;
 mod error;
-mod fresh;
 mod image;
 mod index;
 mod layers;
+mod lease;
 mod remove;
-mod work;
+mod unsynced;
 
+pub use self::lease::Lease;
+pub use self::unsynced::Edition;
 pub use error::StoreError;
-pub use fresh::Edition;
 pub use image::{Image, ImageUser, Layer, Removed};
-pub use work::Lease;
 
+pub(crate) use self::lease::{Holds, Work};
 pub(crate) use error::IoContext;
 pub(crate) use index::ImageRecord;
 pub(crate) use layers::LayerRecord;
-pub(crate) use work::{Holds, Work};
 
 use std::collections::BTreeMap;
 use std::fs;

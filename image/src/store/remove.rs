@@ -12,7 +12,7 @@ use skep_common::files::FileLock;
 use super::error::{IoContext, StoreError};
 use super::index::{Index, is_single_repository};
 use super::layers::linked_layer;
-use super::{Holds, ImageStore, ImageUser, Removed, work};
+use super::{Holds, ImageStore, ImageUser, Removed, lease};
 use crate::digest::{Digest, ImageId};
 use crate::reference::Reference;
 
@@ -110,7 +110,7 @@ impl ImageStore {
         decide: impl FnOnce(&ImageStore, &mut Removal<'_>) -> Result<(), StoreError>,
     ) -> Result<Vec<Removed>, StoreError> {
         let lock = self.lock_index()?;
-        let (held, dead) = work::survey(&self.work_directory())?;
+        let (held, dead) = lease::survey(&self.work_directory())?;
         let index = self.read_index()?;
         let is_leased = |id: &ImageId| matches!(FileLock::attempt_existing(&self.lease_path(id)), Ok(None));
         let held_images = held.images.clone();
@@ -128,9 +128,9 @@ impl ImageStore {
     pub(crate) fn sweep_dead_work(&self) -> Result<(), StoreError> {
         let dead = {
             let _lock = self.lock_exclusive()?;
-            work::survey(&self.work_directory())?.1
+            lease::survey(&self.work_directory())?.1
         };
-        dead.iter().try_for_each(|path| work::remove_tree(path))
+        dead.iter().try_for_each(|path| lease::remove_tree(path))
     }
 
     /// Takes everything away that neither an image nor a living process needs. Under the store's lock.
@@ -258,7 +258,7 @@ impl Removal<'_> {
 impl Rubbish {
     fn delete(&self) {
         for tree in &self.trees {
-            if let Err(error) = work::remove_tree(tree) {
+            if let Err(error) = lease::remove_tree(tree) {
                 tracing::warn!(path = %tree.display(), %error, "left for the next removal");
             }
         }

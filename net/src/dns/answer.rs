@@ -515,7 +515,7 @@ mod tests {
         several.add_queries(asked.map(|(name, kind)| Query::query(Name::from_ascii(name).unwrap(), kind)));
         several.set_edns(Edns::new());
         sound.push(several.to_vec().unwrap());
-        crate::hostile::each(&sound, |request| {
+        skep_test_support::fuzz_bytes::each(&sound, |request| {
             for (transport, most) in [(Transport::Udp, UDP_PAYLOAD_MAX), (Transport::Tcp, u16::MAX)] {
                 if let Outcome::Reply(reply) = answer(request, &zones, 3, transport) {
                     assert!(reply.len() <= usize::from(most) && reply[..2] == request[..2], "{reply:?}");

@@ -10,9 +10,9 @@
 
 mod answer;
 pub mod records;
+mod round_robin;
 mod server;
 mod stream;
-mod turns;
 mod upstream;
 mod zones;
 

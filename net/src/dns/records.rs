@@ -13,9 +13,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use skep_common::files::load as load_file;
 
-use crate::amended::{self, Amendment, Stamp};
 use crate::error::Result;
 use crate::files;
+use crate::state::delta_file;
+use crate::state::delta_file::{Amendment, Stamp};
 
 /// Version of the format that this module writes.
 pub const VERSION: u32 = 1;
@@ -145,7 +146,7 @@ impl RecordFile {
 pub fn load(path: &Path) -> Result<Option<RecordFile>> {
     let stamp = Stamp::of(path);
     let Some(mut file) = load_file::<RecordFile>(path)? else { return Ok(None) };
-    file.amend(amended::amendments(path, stamp)?);
+    file.amend(delta_file::amendments(path, stamp)?);
     Ok(Some(file))
 }
 
@@ -163,7 +164,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::formats;
+    use skep_test_support::formats;
 
     /// Shims of the release that has started their containers read them, and go on after it is replaced.
     #[test]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use skep_common::resolv_conf::{ResolvConf, SERVERS_MAX};
 
 use super::answer;
-use crate::names;
+use crate::model::names;
 
 /// A server that has left a question unanswered so often gets it last. One datagram may just be lost.
 const MISSES_MAX: u32 = 2;

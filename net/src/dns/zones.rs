@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use super::records::{self, Answer, RecordFile};
-use crate::amended::{self, Stamp};
 use crate::error::Result;
+use crate::state::delta_file;
+use crate::state::delta_file::Stamp;
 
 /// The names that one container can see, in the order of its networks.
 #[derive(Debug, Default)]
@@ -28,12 +29,12 @@ struct CachedFile {
 impl CachedFile {
     /// Reads what has changed: of a large one, mostly its amendments alone.
     fn refresh(&mut self) -> Result<()> {
-        let amended = Stamp::of(&amended::amendments_of(&self.path));
+        let amended = Stamp::of(&delta_file::amendments_of(&self.path));
         let stamp = Stamp::of(&self.path);
         if stamp != self.stamp {
             self.records = records::load(&self.path)?;
         } else if let Some(records) = self.records.as_mut().filter(|_| amended != self.amended) {
-            records.amend(amended::amendments(&self.path, stamp)?);
+            records.amend(delta_file::amendments(&self.path, stamp)?);
         }
         (self.stamp, self.amended) = (stamp, amended);
         Ok(())
@@ -177,7 +178,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (path, mut all) = (directory.path().join("n.json"), RecordFile::new("app"));
         (0..1000).for_each(|number| all.add(&format!("task{number}"), Ipv4Addr::from(0x0a00_0000 + number)));
-        let mut file = amended::Amended::store(&path, &all).unwrap();
+        let mut file = delta_file::Amended::store(&path, &all).unwrap();
         let (written, mut zones) = (Stamp::of(&path), Zones::new(vec![path.clone()], BTreeMap::new()));
         let (none, mut one) = (RecordFile::new("app"), RecordFile::new("app"));
         one.add("new", Ipv4Addr::new(10, 1, 0, 1));
@@ -191,7 +192,7 @@ mod tests {
         }
         // What it says by itself is so again.
         all.exchange(&one, &none, |_| false);
-        amended::Amended::<String, Answer>::store(&path, &all).unwrap();
+        delta_file::Amended::<String, Answer>::store(&path, &all).unwrap();
         zones.refresh();
         assert!(zones.lookup("new").is_none() && zones.lookup("task7").is_some());
     }

@@ -9,19 +9,22 @@ use skep_common::PortProtocol;
 use skep_common::files::load;
 
 use super::Net;
-use crate::diff::{self, Op};
 use crate::error::{Error, Result};
 use crate::files::Queue;
-use crate::ids::{NetworkId, SandboxId};
-use crate::intent::{DnsPorts, PublishedPort};
-use crate::linux::Linux;
+use crate::kernel::netlink::route;
+use crate::kernel::netlink::socket::errno;
+use crate::kernel::nft::conntrack::Connection;
+use crate::model::ids::{NetworkId, SandboxId};
+use crate::model::intent::{DnsPorts, PublishedPort};
+use crate::model::names;
+use crate::model::op::Op;
+use crate::model::results::Endpoint;
 use crate::model::{Family, Firewall, Place, Plan, Scope};
-use crate::netlink::route;
-use crate::netlink::socket::errno;
-use crate::nft::conntrack::Connection;
-use crate::results::Endpoint;
+use crate::reconcile::apply;
+use crate::reconcile::diff;
+use crate::reconcile::linux::Linux;
 use crate::state::{DnsRedirect, SandboxRecord, State};
-use crate::{apply, files, names, plan, ports};
+use crate::{files, plan, ports};
 
 impl Net {
     /// Leads the container's 127.0.0.11:53 to these ports on 127.0.0.11 in its own namespace.

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use skep_common::PortProtocol;
 
-use super::senders;
-use crate::diff::Op;
+use super::udp_conntrack;
 use crate::files::NetPaths;
-use crate::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
-use crate::linux::Linux;
+use crate::kernel::nft::conntrack::Connection;
+use crate::model::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
+use crate::model::op::Op;
+use crate::model::results::Endpoint;
 use crate::model::{Layer, Place};
 use crate::net::forget_untranslated;
-use crate::nft::conntrack::Connection;
-use crate::results::Endpoint;
+use crate::reconcile::linux::Linux;
 use crate::state::{NodeRecord, State};
 use crate::{plan, ports};
 
@@ -88,7 +88,7 @@ impl Stale {
             moving.has_spared.get()
         };
         let has_spared = pass(false, linux);
-        senders::forget(&self.state, node, &self.misleading, linux);
+        udp_conntrack::forget(&self.state, node, &self.misleading, linux);
         // Senders to ports that the mesh publishes over UDP are seen as new.
         forget_untranslated(&udp, linux);
         if has_spared {
@@ -282,7 +282,7 @@ fn forget_lost_backends(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::ids::NetworkId;
+    use crate::model::ids::NetworkId;
 
     fn gone(last: u8) -> Stale {
         let endpoint = OverlayEndpoint {

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Excerpt;
-use crate::amended::{self, Amended};
 use crate::dns::records::{Answer, RecordFile};
 use crate::error::Result;
 use crate::files::{self, NetPaths};
-use crate::ids::NetworkId;
-use crate::intent::OverlayIntent;
-use crate::plan::{Residents, names_of};
+use crate::model::ids::NetworkId;
+use crate::model::intent::OverlayIntent;
+use crate::plan::{Residents, dns_records};
+use crate::state::delta_file;
+use crate::state::delta_file::Amended;
 use crate::state::{NodeRecord, State};
 
 /// What the files say.
@@ -43,7 +44,7 @@ impl Names {
         for name in files::names_in(&directory)? {
             let network = name.strip_suffix(".json").filter(|network| !network.starts_with('.'));
             if network.is_some_and(|network| !known.contains(network)) {
-                amended::remove(&directory.join(&name))?;
+                delta_file::remove(&directory.join(&name))?;
             }
         }
         Ok(())
@@ -60,7 +61,7 @@ impl Names {
         let (then, now) = (Residents::new(&before.intent), Residents::new(&after.intent));
         for network in excerpt.networks.iter().filter_map(|id| whole.overlay(id)) {
             let Some((names, file)) = self.0.get_mut(&network.id) else { continue };
-            let stays = |name: &str| names_of::is_of(&whole.intent.services, &network.id, name);
+            let stays = |name: &str| dns_records::is_of(&whole.intent.services, &network.id, name);
             let changes =
                 names.exchange(&of(&excerpt.before, &then, network), &of(&excerpt.after, &now, network), stays);
             file.amend(&paths.dns_records(&network.id), names, names.records.len(), changes)?;
@@ -70,8 +71,8 @@ impl Names {
 }
 
 fn of(state: &State, residents: &Residents<'_>, network: &OverlayIntent) -> RecordFile {
-    let mut names = names_of::overlay(residents, network, state.ipv6_subnet(network));
+    let mut names = dns_records::overlay(residents, network, state.ipv6_subnet(network));
     // Who is on an overlay goes out by way of this bridge.
-    names.subnets.extend(state.gateway_bridge().map(names_of::subnets).unwrap_or_default());
+    names.subnets.extend(state.gateway_bridge().map(dns_records::subnets).unwrap_or_default());
     names
 }

@@ -6,16 +6,18 @@ use std::sync::Arc;
 
 use skep_common::files::load;
 
-use crate::amended::{self, Amended, Changes, Stamp};
 use crate::error::{Error, Result};
-use crate::intent::{EndpointKey, NodeIntent, OverlayEndpoint, ServiceIntent, ServiceKey};
-use crate::linux::Linux;
+use crate::kernel::ipvs;
+use crate::kernel::netlink::route;
+use crate::model::intent::{EndpointKey, NodeIntent, OverlayEndpoint, ServiceIntent, ServiceKey};
+use crate::model::results::Backend;
 use crate::model::{Family, Place};
+use crate::model::{ipam, names};
 use crate::net::Net;
-use crate::netlink::route;
-use crate::results::Backend;
+use crate::reconcile::linux::Linux;
+use crate::state::delta_file;
+use crate::state::delta_file::{Amended, Changes, Stamp};
 use crate::state::{self, NodeRecord, State};
-use crate::{ipam, ipvs, names};
 
 /// MTU taken for the underlay when no link holds the data-path address, in octets.
 const USUAL_MTU: u32 = 1500;
@@ -41,7 +43,7 @@ impl Net {
         }
         let Some(stamp) = Stamp::of(&path) else { return Ok(None) };
         let Some(mut record) = load::<NodeRecord>(&path)? else { return Ok(None) };
-        amend(&mut record, amended::changes(&path, Some(stamp))?);
+        amend(&mut record, delta_file::changes(&path, Some(stamp))?);
         Ok(Some(Arc::new(record)))
     }
 

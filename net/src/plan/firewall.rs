@@ -6,17 +6,21 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::sandbox::bridge_name;
-use super::{Residents, guard, mesh, near, strangers};
-use crate::ids::NetworkId;
-use crate::intent::{NodeIntent, OverlayIntent, PortMapping};
+use super::{Residents, antispoof, local_ingress, mesh, vxlan_filter};
+use crate::kernel::nft::{Chain, Data, E, Hook, Key, Map, Rule};
+use crate::kernel::xfrm;
+use crate::model::ids::NetworkId;
+use crate::model::intent::{NodeIntent, OverlayIntent, PortMapping};
+use crate::model::names;
+use crate::model::network::NetworkDefinition;
+use crate::model::results::{BoundPort, DisplacedPort, Endpoint};
+use crate::model::ruleset;
+use crate::model::ruleset::Ruleset;
+use crate::model::ruleset::{Value, rule};
 use crate::model::{Family, Firewall};
-use crate::nft::ruleset::{self, Value, rule};
-use crate::nft::{Chain, Data, E, Hook, Key, Map, Rule, Ruleset};
-use crate::options::GatewayMode;
-use crate::results::{BoundPort, DisplacedPort, Endpoint};
+use crate::ports;
+use crate::state::options::GatewayMode;
 use crate::state::{SandboxRecord, State};
-use crate::store::NetworkDefinition;
-use crate::{names, ports, xfrm};
 
 /// The set of this machine's bridges.
 pub(super) const BRIDGES: &str = "bridges";
@@ -41,7 +45,7 @@ pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
         if networks.is_empty() { Ruleset::default() } else { for_bridges(state, &networks, Family::Ipv4) };
     if let Some(node) = &state.node {
         ruleset.chains.extend(seal(state, &node.intent));
-        strangers::keep_out(node, &mut ruleset);
+        vxlan_filter::keep_out(node, &mut ruleset);
     }
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
@@ -85,12 +89,12 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
     let has_near = mesh.is_some() && state.records().any(|record| mesh::leg(state, record).is_some());
     let node = state.node.as_ref().filter(|_| has_near);
     let residents = node.and_then(|node| Some(Residents::with_tasks_here(&node.intent, &node.ingress()?.id)));
-    let near = residents.map(|residents| near::near(state, &residents, family)).unwrap_or_default();
+    let near = residents.map(|residents| local_ingress::near(state, &residents, family)).unwrap_or_default();
     let [mut any, mut one] = port_maps(state, family);
     let mut chains = Vec::new();
     // Also while none is near: the first that is changes nothing but what is its own.
     if let Some(mesh) = mesh {
-        let (leading, choosing) = near::chains(&near, family, mesh, &any);
+        let (leading, choosing) = local_ingress::chains(&near, family, mesh, &any);
         maps.extend(leading);
         chains = choosing;
         add_mesh_ports(state, mesh, &mut any, &mut one);
@@ -124,7 +128,7 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
 }
 
 fn keys(map: &Map, name: &str) -> Map {
-    guard::set(name, &map.key, map.elements.iter().map(|(key, _)| key.clone()))
+    antispoof::set(name, &map.key, map.elements.iter().map(|(key, _)| key.clone()))
 }
 
 /// A segment outside of its window is not translated, and this machine would end its connection with a reset: a client's at the
@@ -165,7 +169,7 @@ fn translate(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule> 
         rule([address, port(ruleset::words(family)), into(ADDRESS_PORTS)]),
     ];
     rules.extend(spared.map(|spared| rule([spared, ruleset::accept()])));
-    rules.extend(has_mesh.then(|| rule([port(0), vec![E::VerdictMap { map: near::NEAR.to_owned() }]])));
+    rules.extend(has_mesh.then(|| rule([port(0), vec![E::VerdictMap { map: local_ingress::NEAR.to_owned() }]])));
     rules.push(rule([port(0), into(PORTS)]));
     rules
 }
@@ -243,7 +247,7 @@ fn open_ports(state: &State, networks: &[&NetworkDefinition], family: Family) ->
         keys.collect::<Vec<_>>()
     };
     let keys = state.records().filter(|record| !record.closed).flat_map(of_record);
-    (!open.is_empty()).then(|| guard::set(OPEN, &[address, Key::Protocol, Key::Port], keys))
+    (!open.is_empty()).then(|| antispoof::set(OPEN, &[address, Key::Protocol, Key::Port], keys))
 }
 
 /// Ports of the routing mesh, which is entered at `mesh`, where no container has them.

@@ -17,12 +17,14 @@ use ipnet::IpNet;
 use skep_common::PortProtocol;
 
 use super::sandbox::{TRANSPORTS, transports_set};
-use crate::intent::PublishedPort;
-use crate::ipv6;
+use crate::kernel::nft::{Chain, E, Hook, Rule};
+use crate::model::intent::PublishedPort;
+use crate::model::ipv6;
+use crate::model::results::Endpoint;
+use crate::model::ruleset;
+use crate::model::ruleset::Ruleset;
+use crate::model::ruleset::rule;
 use crate::model::{Family, Layer, Space, WayBack};
-use crate::nft::ruleset::{self, rule};
-use crate::nft::{Chain, E, Hook, Rule, Ruleset};
-use crate::results::Endpoint;
 use crate::state::{SandboxRecord, State};
 
 /// Of a task's namespace (Documentation/networking/ip-sysctl.rst).

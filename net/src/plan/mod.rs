@@ -3,33 +3,35 @@
 //! Called by `net` with the whole state. Each function adds to a plan what belongs to one thing (a
 //! sandbox, the node), and to a scope where to look for what there is of it already.
 
+pub(crate) mod antispoof;
+pub(crate) mod balance;
+mod container_rules;
+pub(crate) mod dns_records;
+mod endpoint_index;
 mod firewall;
-mod guard;
+mod local_ingress;
 mod mesh;
-pub(crate) mod names_of;
-mod near;
 mod node;
-mod residents;
+pub(crate) mod resolve;
 mod resolver;
 mod sandbox;
-mod share;
-mod strangers;
+mod vxlan_filter;
 
+pub(crate) use self::antispoof::guard;
+pub(crate) use self::container_rules::Share;
+pub(crate) use self::endpoint_index::Residents;
 pub(crate) use firewall::{GUARD, displaced, host_firewall, host_firewall_ipv6};
-pub(crate) use guard::guard;
 pub(crate) use node::{balancer_place, masked_sources, node, overlays};
-pub(crate) use residents::Residents;
 pub(crate) use sandbox::{
     TRANSPORTS, bridge_name, bridges_in_use, inherit_forwarding, is_announced, leg_mtu, look_into, sandbox,
     sandbox_firewall, sandbox_firewall_ipv6, transports_set, without_ipv6,
 };
-pub(crate) use share::Share;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use crate::ids::MacAddress;
-use crate::intent::OverlayIntent;
+use crate::model::ids::MacAddress;
+use crate::model::intent::OverlayIntent;
 use crate::model::{Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope};
 
 /// One end of a pair of links to be planned.

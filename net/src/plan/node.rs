@@ -6,14 +6,15 @@ use std::net::IpAddr;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::sandbox::{bridge, bridge_mtu, bridge_name, port_mode, sandbox};
-use super::{End, Residents, look_at, mesh, namespace_basics, near, veth, ways_to_subnets};
-use crate::balance::{Balancing, Virtual, arrange_ipv6, load_balancer};
+use super::{End, Residents, local_ingress, look_at, mesh, namespace_basics, veth, ways_to_subnets};
 use crate::error::Result;
-use crate::ids::{NetworkId, SandboxId};
-use crate::intent::OverlayIntent;
+use crate::kernel::xfrm;
+use crate::model::ids::{NetworkId, SandboxId};
+use crate::model::intent::OverlayIntent;
 use crate::model::{Family, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Sealing};
+use crate::model::{ipv6, names};
+use crate::plan::balance::{Balancing, Virtual, arrange_ipv6, load_balancer};
 use crate::state::{NodeRecord, State};
-use crate::{ipv6, names, xfrm};
 
 /// Adds all overlays of the node, and the sandboxes in `present`: what others have taken from them comes back.
 pub(crate) fn node(state: &State, present: &BTreeSet<SandboxId>, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
@@ -228,7 +229,8 @@ fn balancing(
     network: &OverlayIntent,
     family: Family,
 ) -> Balancing {
-    let left_to_host = if network.ingress { near::left_to_host(state, residents, family) } else { BTreeSet::new() };
+    let left_to_host =
+        if network.ingress { local_ingress::left_to_host(state, residents, family) } else { BTreeSet::new() };
     let mut services = Vec::new();
     for service in residents.services(&network.id) {
         let Some(mark) = node.mark(service) else { continue };

@@ -11,22 +11,23 @@ use skep_common::PortProtocol;
 
 use super::tests::{HERE, THERE, local, network_id, overlay};
 use super::*;
-use crate::apply;
-use crate::diff::diff;
-use crate::diff::tests::{Model, extras};
 use crate::files::NetPaths;
-use crate::ids::{SandboxId, ServiceId};
-use crate::intent::{
+use crate::kernel::nft::Data;
+use crate::model::ids::{SandboxId, ServiceId};
+use crate::model::intent::{
     Balance, EndpointIntent, NetworkRef, NodeIntent, OverlayEndpoint, PortMapping, PublishedPort, SandboxIntent,
     ServiceIntent,
 };
-use crate::ipv6::Ipv6Pool;
+use crate::model::ipv6::Ipv6Pool;
+use crate::model::names;
+use crate::model::results::Backend;
 use crate::model::{Family, Route};
-use crate::nft::Data;
 use crate::node::Excerpt;
-use crate::results::Backend;
+use crate::plan::resolve;
+use crate::reconcile::apply;
+use crate::reconcile::diff::diff;
+use crate::reconcile::diff::tests::{Model, extras};
 use crate::state::{self, Kernel, NodeRecord, SandboxRecord, State, Treatment};
-use crate::{names, resolve};
 
 const OVERLAYS: [&str; 3] = ["ingress", "app", "back"];
 const SERVICES: [&str; 3] = ["web", "db", "cache"];
@@ -264,10 +265,10 @@ fn follows_its_excerpt(before: &State, after: &State) -> bool {
     for network in &after.node.as_ref().unwrap().intent.networks {
         let names = |state: &State| {
             let residents = Residents::new(&state.node.as_ref().unwrap().intent);
-            names_of::overlay(&residents, network, state.ipv6_subnet(network))
+            dns_records::overlay(&residents, network, state.ipv6_subnet(network))
         };
         let services = &after.node.as_ref().unwrap().intent.services;
-        let stays = |name: &str| names_of::is_of(services, &network.id, name);
+        let stays = |name: &str| dns_records::is_of(services, &network.id, name);
         let mut file = names(before);
         file.exchange(&names(&excerpt.before), &names(&excerpt.after), stays);
         assert_eq!(file, names(after));

@@ -2,10 +2,11 @@
 
 use skep_common::PortProtocol;
 
-use crate::intent::DnsPorts;
-use crate::names::RESOLVER;
-use crate::nft::ruleset::{self, DESTINATION_PORT, SOURCE_PORT, replace_port, rule};
-use crate::nft::{Chain, Hook, Rule};
+use crate::kernel::nft::{Chain, Hook, Rule};
+use crate::model::intent::DnsPorts;
+use crate::model::names::RESOLVER;
+use crate::model::ruleset;
+use crate::model::ruleset::{DESTINATION_PORT, SOURCE_PORT, replace_port, rule};
 use crate::state::DnsRedirect;
 
 const PORT: u16 = 53;

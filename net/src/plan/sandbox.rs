@@ -8,16 +8,19 @@ use skep_common::PortProtocol;
 
 use super::{End, look_at, mesh, namespace_basics, resolver, veth, ways_to_subnets};
 use crate::error::Result;
-use crate::ids::SandboxId;
-use crate::intent::EndpointIntent;
+use crate::host::ip_forward::{FORWARDING, FORWARDING_IPV6};
+use crate::kernel::nft::{Data, Key, Map};
+use crate::kernel::sysctl;
+use crate::model::ids::SandboxId;
+use crate::model::intent::EndpointIntent;
+use crate::model::network::{NetworkDefinition, NetworkDriver};
+use crate::model::results::{Endpoint, Ipv6Leg};
+use crate::model::ruleset;
+use crate::model::ruleset::Ruleset;
 use crate::model::{Family, Firewall, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Space};
-use crate::nft::{Data, Key, Map, Ruleset, ruleset};
-use crate::options::GatewayMode;
-use crate::results::{Endpoint, Ipv6Leg};
-use crate::router::{FORWARDING, FORWARDING_IPV6};
+use crate::model::{ipv6, names};
+use crate::state::options::GatewayMode;
 use crate::state::{DnsRedirect, SandboxRecord, State};
-use crate::store::{NetworkDefinition, NetworkDriver};
-use crate::{ipv6, names, sysctl};
 
 /// The most that an MTU is unless another is asked for, in octets.
 const DEFAULT_MTU: u32 = 1500;
@@ -31,7 +34,11 @@ pub(crate) fn sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, sc
     // As docker: an unprivileged server may listen on port 80, and ping works without privilege.
     space.sysctls.insert("net/ipv4/ip_unprivileged_port_start".to_owned(), "0".to_owned());
     space.sysctls.insert("net/ipv4/ping_group_range".to_owned(), "0 2147483647".to_owned());
-    let given = record.intent.sysctls.iter().filter_map(|(name, value)| Some((sysctl::path(name)?, value.clone())));
+    let given = record
+        .intent
+        .sysctls
+        .iter()
+        .filter_map(|(name, value)| Some((crate::model::sysctl_name::path(name)?, value.clone())));
     space.sysctls.extend(given);
     for endpoint in &record.sandbox.endpoints {
         leg(state, &record.intent.id, endpoint, &place, plan, scope)?;

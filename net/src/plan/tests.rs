@@ -12,18 +12,19 @@ use skep_common::PortProtocol;
 use super::*;
 use crate::error::Error;
 use crate::files::NetPaths;
-use crate::ids::{NetworkId, SandboxId, ServiceId};
-use crate::intent::{
+use crate::model::ids::{NetworkId, SandboxId, ServiceId};
+use crate::model::intent::{
     Balance, EndpointIntent, NetworkRef, NodeIntent, NumberedSeal, OverlayEndpoint, OverlayIntent, PortMapping,
     PublishedPort, SandboxIntent, Seal, SealedPeer, ServiceIntent,
 };
-use crate::ipv6::Ipv6Pool;
+use crate::model::ipv6::Ipv6Pool;
+use crate::model::names;
+use crate::model::network::{NetworkDefinition, NetworkDriver};
+use crate::model::results::Backend;
+use crate::model::ruleset::Value;
 use crate::model::{Firewall, Route};
-use crate::nft::ruleset::Value;
-use crate::results::Backend;
+use crate::plan::resolve;
 use crate::state::{self, Kernel, NodeRecord, SandboxRecord, State};
-use crate::store::{NetworkDefinition, NetworkDriver};
-use crate::{names, resolve};
 
 pub(super) const HERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 pub(super) const THERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
@@ -487,17 +488,17 @@ fn names_lead_to_services_and_serving_tasks() {
     let state = state_with(Backend::Nftables);
     let record = state.node.as_ref().unwrap();
     let residents = Residents::new(&record.intent);
-    let names = names_of::overlay(&residents, &record.intent.networks[1], None);
+    let names = dns_records::overlay(&residents, &record.intent.networks[1], None);
     let addresses = |name: &str| names.get(name).map(|answer| answer.addresses.clone());
     assert_eq!(addresses("web"), Some(vec![IpAddr::from([10, 0, 1, 9])]));
     assert_eq!(addresses("www"), addresses("web"));
     assert_eq!(addresses("tasks.web"), Some(vec![IpAddr::from([10, 0, 1, 4]), IpAddr::from([10, 0, 1, 5])]));
     assert_eq!(addresses("web.5"), Some(vec![IpAddr::from([10, 0, 1, 5])]));
     assert_eq!(addresses("web.6"), None);
-    assert!(names_of::overlay(&residents, &record.intent.networks[0], None).records.is_empty());
+    assert!(dns_records::overlay(&residents, &record.intent.networks[0], None).records.is_empty());
     let mut record = NodeRecord::clone(record);
     record.intent.services.change(|it| it.network == network_id("app"), |it| it.vip = None);
-    let names = names_of::overlay(&Residents::new(&record.intent), &record.intent.networks[1], None);
+    let names = dns_records::overlay(&Residents::new(&record.intent), &record.intent.networks[1], None);
     let answer = names.get("web").unwrap();
     assert!(answer.shuffled && answer.addresses.len() == 2);
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use skep_common::keyed::Keyed;
+use skep_common::keyed_map::Keyed;
 use skep_net::dns::records;
 use skep_net::{
     Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent, in_namespace,

@@ -7,7 +7,6 @@
 
 pub mod alone;
 mod architecture;
-pub mod at_once;
 pub mod daemon_json;
 pub mod dbus;
 pub mod duration;
@@ -16,23 +15,48 @@ pub mod files;
 pub mod health;
 pub mod human;
 pub mod id_map;
-pub mod keyed;
+pub mod keyed_map;
 pub mod limits;
 pub mod mount_point;
 pub mod names;
 pub mod overlay;
+pub mod parallel;
 pub mod port;
 pub mod procfs;
-pub mod programs;
 pub mod resolv_conf;
+pub mod shell_words;
 pub mod signal;
 pub mod sockets;
+pub mod subprocess;
 pub mod suggest;
 pub mod template;
 pub mod tls;
-pub mod words;
 
 pub use architecture::{architecture, host_architecture};
 pub use error::ErrorKind;
 pub use health::HealthCheck;
 pub use port::PortProtocol;
+
+/// The earlier name of [`keyed_map`].
+#[deprecated(since = "0.2.0", note = "use `keyed_map`")]
+pub mod keyed {
+    pub use crate::keyed_map::*;
+}
+
+/// The earlier name of [`subprocess`].
+#[deprecated(since = "0.2.0", note = "use `subprocess`")]
+pub mod programs {
+    pub use crate::subprocess::*;
+}
+
+/// The earlier name of [`shell_words`].
+#[deprecated(since = "0.2.0", note = "use `shell_words`")]
+pub mod words {
+    pub use crate::shell_words::*;
+}
+
+/// The earlier name of [`parallel`].
+#[deprecated(since = "0.2.0", note = "use `parallel`")]
+pub mod at_once {
+    pub use crate::parallel::*;
+}

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use super::spec::{self, Edits, Spec};
 use super::{DeviceRequest, Devices};
-use crate::error::{DisplayChain, Error, Result};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::kernel::{Device, DeviceNode, Hook, HookStage, KernelConfig, Mount, MountKind, Propagation, device_node};
 
 /// So many files that cannot be used are told of when a device is not found.

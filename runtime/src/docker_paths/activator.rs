@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::kernel::helper::Helper;
 use crate::kernel::{self, cgroup, inherited};
 use crate::records::roots::{API_SOCKET, Roots};
-use crate::{files, said};
+use crate::{files, shim_log};
 
 /// How often the activator checks whether its container or its API process has ended, in milliseconds.
 const CHECK_INTERVAL_MS: u16 = 250;
@@ -63,7 +63,7 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
 fn run(roots: &Roots, id: &str) -> io::Result<()> {
     let listener = io::stdin().as_fd().try_clone_to_owned()?;
     inherited::leave_caller(c"skep-socket", listener.as_fd()).map_err(io::Error::other)?;
-    said::keep(&roots.root);
+    shim_log::keep(&roots.root);
     cgroup::leave_callers(&roots.cgroup_parent, &[]);
     // After an upgrade, the kernel appends this to the path of the old binary.
     let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();

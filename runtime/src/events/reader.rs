@@ -13,9 +13,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::{Event, Journal};
 use crate::error::{Error, Result};
+use crate::follow::{Follow, LOOK_AGAIN, Read};
 use crate::kernel::process;
-use crate::streams::follow::{Follow, LOOK_AGAIN, Read};
-use crate::streams::watch::Watch;
+use crate::watch::Watch;
 
 /// For how long somebody may ask how a container has ended that was removed then.
 const LATE: SignedDuration = SignedDuration::from_secs(10);

@@ -10,9 +10,9 @@ use tempfile::TempDir;
 
 use super::journal::SIZE_MAX;
 use super::*;
+use crate::follow::{Follow, Read};
 use crate::kernel::process;
 use crate::records::roots::Roots;
-use crate::streams::follow::{Follow, Read};
 
 fn journal() -> (TempDir, Journal) {
     let directory = tempfile::tempdir().unwrap();

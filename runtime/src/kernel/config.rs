@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::layers::Layers;
-use super::own_ids::OwnIds;
+use super::subids::OwnIds;
 
-pub use super::memory::Contents;
+pub use super::secret_files::Contents;
 
 /// One container as the kernel is to see it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -22,15 +22,18 @@ use skep_common::id_map::in_user_namespace;
 use super::cgroup::{self, Cover, Paths};
 use super::config::{DeviceNode, KernelConfig, Namespace};
 use super::error::{KernelError, ProcessError, Result};
-use super::inside::{self, Inside};
-use super::lastmile::{self, Plan, setup_error};
 use super::lsm::Confinement;
-use super::mapped::{self, Made};
-use super::memory::MemoryFiles;
 use super::mounts::{self, Prepared};
+use super::post_pivot;
+use super::post_pivot::Inside;
+use super::pre_exec;
+use super::pre_exec::{Plan, setup_error};
+use super::secret_files::MemoryFiles;
 use super::status::{self, Message, Report, listen, tell};
 use super::user::{self, Identity};
-use super::{inherited, peers, pty, seal, seccomp, spec};
+use super::userns;
+use super::userns::Made;
+use super::{harden, inherited, propagation, pty, seccomp, spec};
 use crate::kernel::sys;
 
 /// What a container's process gets as its standard streams.
@@ -70,7 +73,7 @@ pub struct Created {
 enum MadeBy {
     Libcontainer(Box<Container>),
     /// For ids of its own.
-    Us(Box<mapped::Waiting>),
+    Us(Box<userns::Waiting>),
 }
 
 impl std::fmt::Debug for Created {
@@ -96,7 +99,7 @@ impl std::fmt::Debug for Created {
 /// [`KernelError::Process`] for what the user can mend (user, working directory, program), with
 /// Docker's words.
 pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
-    if !seal::is_prepared() {
+    if !harden::is_prepared() {
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
     }
     spec::check(config)?;
@@ -114,12 +117,12 @@ pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Crea
 fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
     let mut warnings = Vec::new();
     let peers = match config.namespaces.user {
-        None => peers::find(&config.mounts, &mut warnings)?,
+        None => propagation::find(&config.mounts, &mut warnings)?,
         Some(_) => Vec::new(),
     };
     let (plan, cgroups) = prepare(config, &mut warnings)?;
     if let Some(ids) = config.namespaces.user {
-        let Made { waiting, launched, memory_files } = mapped::create(config, ids, plan, bundle, stdio, &mut warnings)?;
+        let Made { waiting, launched, memory_files } = userns::create(config, ids, plan, bundle, stdio, &mut warnings)?;
         return Ok(Created {
             init_pid: launched.pid,
             init_start_time: launched.start_time,
@@ -363,7 +366,7 @@ impl Init {
         let handles: Vec<_> = self.cgroup_handles.iter().map(|fd| sys::borrow(*fd)).collect();
         cgroup::join(&handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
         self.cgroup_namespace.enter().map_err(|error| setup_error("cannot enter a cgroup namespace", error))?;
-        inside::mount_all(&self.inside)?;
+        post_pivot::mount_all(&self.inside)?;
         inherited::set_oom_score(self.plan.oom_score_adj)?;
         if self.plan.forgets_starter {
             inherited::forget_dump_filter();
@@ -379,9 +382,9 @@ impl Init {
             let _first = self.terminal.set(slave);
         }
         let identity = user::resolve(&self.plan.user)?;
-        inside::give_devices(&self.inside, &identity)?;
-        inside::finish(&self.inside)?;
-        for warning in peers::join(&self.inside.peers) {
+        post_pivot::give_devices(&self.inside, &identity)?;
+        post_pivot::finish(&self.inside)?;
+        for warning in propagation::join(&self.inside.peers) {
             tell(sys::borrow(self.channel), &Message::Warning(warning), None);
         }
         let _first = self.found.set(identity);
@@ -395,9 +398,9 @@ impl Init {
         };
         match self.found.get() {
             Some(identity) if self.init => {
-                lastmile::run_init(&self.plan, identity, terminal, sys::borrow(self.channel))
+                pre_exec::run_init(&self.plan, identity, terminal, sys::borrow(self.channel))
             }
-            Some(identity) => lastmile::run(&self.plan, identity, terminal, sys::borrow(self.channel)),
+            Some(identity) => pre_exec::run(&self.plan, identity, terminal, sys::borrow(self.channel)),
             None => setup_error("cannot run the program", "the container was not set up"),
         }
     }

@@ -23,10 +23,11 @@ use super::cgroup::{self, Below, Paths};
 use super::config::{CgroupLimits, CgroupPath, KernelConfig, Process};
 use super::container::{Stdio, stream};
 use super::error::{KernelError, ProcessError, Result};
-use super::lastmile::{self, Plan, setup_error};
 use super::lsm::Confinement;
+use super::pre_exec;
+use super::pre_exec::{Plan, setup_error};
 use super::status::{self, Message, Report, listen, tell};
-use super::{inherited, pty, seal, seccomp, start_time, user};
+use super::{harden, inherited, pty, seccomp, start_time, user};
 use crate::kernel::sys::{self, Fork, schedule};
 
 /// What to run, and in which container.
@@ -112,7 +113,7 @@ impl ExecConfig<'_> {
 }
 
 fn plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
-    if !seal::is_prepared() {
+    if !harden::is_prepared() {
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
     }
     let container = config.container;
@@ -300,7 +301,7 @@ fn join_and_run(
     if plan.forgets_starter {
         inherited::forget_dump_filter();
     }
-    lastmile::raise_limits(plan)?;
+    pre_exec::raise_limits(plan)?;
     // Moving into another mount namespace is refused to a process that shares this with others.
     unshare(CloneFlags::CLONE_FS).map_err(|error| setup_error("unshare", error))?;
     for (name, kind, fd) in &target.namespaces {
@@ -313,7 +314,7 @@ fn join_and_run(
     if let Some(root) = &target.root {
         fchdir(root).and_then(|()| chroot(".")).map_err(|error| setup_error("cannot enter the root", error.desc()))?;
     }
-    lastmile::travel_light(plan)?;
+    pre_exec::travel_light(plan)?;
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
         Fork::Parent(pid) => {
             tell(channel.as_fd(), &Message::Pid(pid), None);
@@ -338,7 +339,7 @@ fn run_on(processors: &[u64]) -> Result<(), ProcessError> {
 fn run(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> ProcessError {
     let prepare = || -> Result<_, ProcessError> {
         setsid().map_err(|error| setup_error("setsid", error))?;
-        lastmile::take_streams(streams)?;
+        pre_exec::take_streams(streams)?;
         // Whatever the caller had open stays out, of the user's look-up as well.
         let mut kept: Vec<BorrowedFd<'_>> = plan.confinement().into_iter().chain([channel.as_fd()]).collect();
         plan.own_files().for_each(|file| kept.push(file));
@@ -355,7 +356,7 @@ fn run(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> Process
         Ok((terminal, user::resolve(&plan.user)?))
     };
     match prepare() {
-        Ok((terminal, identity)) => lastmile::run(plan, &identity, terminal, channel.as_fd()),
+        Ok((terminal, identity)) => pre_exec::run(plan, &identity, terminal, channel.as_fd()),
         Err(error) => error,
     }
 }

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use super::sys::detach::{self, Program};
-use super::{mounts, seal};
+use super::{harden, mounts};
 
 /// The file that this process executes, whatever has become of its name.
 const OWN: &str = "/proc/self/exe";
@@ -29,17 +29,17 @@ pub(crate) struct Helper {
 impl Helper {
     /// One that goes by `name`, with the mounts and the environment of this process.
     pub(crate) fn new(name: &str) -> Self {
-        let environment = seal::own_environment().into_iter().map(|entry| OsString::from_vec(entry.into_bytes()));
+        let environment = harden::own_environment().into_iter().map(|entry| OsString::from_vec(entry.into_bytes()));
         Self { path: OWN.into(), arguments: vec![name.into()], environment: environment.collect(), is_sealed: false }
     }
 
     /// One that is going to touch a container, and has nothing of this process' environment. It is prepared already where that can
-    /// be done from here: its file has to be the one that runs. It calls [`seal::prepare_process`] all the same.
+    /// be done from here: its file has to be the one that runs. It calls [`harden::prepare_process`] all the same.
     ///
     /// # Errors
     /// Not root, or /proc cannot be read.
     pub(crate) fn sealed(name: &str) -> super::error::Result<Self> {
-        let (path, mark) = seal::ahead()?.unzip();
+        let (path, mark) = harden::ahead()?.unzip();
         Ok(Self {
             is_sealed: path.is_some(),
             path: path.unwrap_or_else(|| OWN.into()),

@@ -12,7 +12,7 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use nix::sys::sysinfo::sysinfo;
 
 use super::error::{KernelError, ProcessError};
-use super::lastmile::setup_error;
+use super::pre_exec::setup_error;
 use super::sys;
 use crate::kernel::sys::schedule::{self, Scheduling};
 

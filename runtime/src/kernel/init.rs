@@ -17,9 +17,10 @@ use std::os::unix::ffi::OsStringExt;
 use nix::unistd::{Pid, getpid, setpgid, tcsetpgrp};
 
 use super::error::ProcessError;
-use super::lastmile::{self, setup_error};
+use super::pre_exec;
+use super::pre_exec::setup_error;
 use super::status::{Message, tell};
-use super::{process, seal};
+use super::{harden, process};
 use crate::kernel::sys::{self, Fork, signals};
 
 /// What it calls itself: docker's name for it.
@@ -71,7 +72,7 @@ fn start(words: impl Iterator<Item = OsString>) -> ProcessError {
     tcsetpgrp(sys::borrow(0), getpid()).ok();
     sys::reset_signals();
     let arguments: Vec<CString> = words.skip(1).filter_map(|word| CString::new(word.into_vec()).ok()).collect();
-    lastmile::execute(&arguments, &seal::own_environment())
+    pre_exec::execute(&arguments, &harden::own_environment())
 }
 
 /// Hands signals on and reaps until the program has ended; the result is the program's exit code.

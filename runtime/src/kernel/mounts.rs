@@ -2,7 +2,7 @@
 //!
 //! [`prepare`] runs in the shim's own mount namespace, before any namespace of the container
 //! exists: the overlay, `/dev`, everything that comes from the host. The container's mount
-//! namespace starts as a copy of it. [`super::inside`] then runs inside, after the pivot: what
+//! namespace starts as a copy of it. [`super::post_pivot`] then runs inside, after the pivot: what
 //! depends on the container's other namespaces (`/proc`, `/sys`, cgroups, message queues).
 //!
 //! What comes from the host is bound at a hidden place first, gets its flags there, and is moved
@@ -28,8 +28,8 @@ use super::config::{Device, FileBind, KernelConfig, MemoryFile, Mount, MountKind
 use super::error::{KernelError, Result};
 use super::filesystem::{mount_options, set_apart};
 use super::layers::{Layers, Shown};
-use super::memory::MemoryFiles;
-use super::own_ids::OwnIds;
+use super::secret_files::MemoryFiles;
+use super::subids::OwnIds;
 use super::walk::{Links, Missing, Root, descriptor_path, kind_of};
 use crate::kernel::sys;
 
@@ -186,7 +186,7 @@ pub(crate) fn root_without_mounts(namespace: &File, ids: Option<OwnIds>) -> io::
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
     if ids.is_some() {
         // A copy of the namespace would be another user namespace's, in which nothing is shown without what is mounted on it.
-        return Ok(Root::of(sys::trees::copy_mounts(c"/", false)?).shown_by(ids));
+        return Ok(Root::of(sys::mount_api::copy_mounts(c"/", false)?).shown_by(ids));
     }
     set_apart()?;
     // Onto a directory that every container has; there is nothing below it then but what the root itself holds.
@@ -621,7 +621,7 @@ pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
 /// At one go, from Linux 5.12 on: also mounts that others cover, and without a question to their servers.
 fn make_all_read_only(path: &str) -> io::Result<()> {
     let top = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-    sys::trees::change(top.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)
+    sys::mount_api::change(top.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)
 }
 
 /// A remount would otherwise clear what the source's file system was mounted with.

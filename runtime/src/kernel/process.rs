@@ -1,15 +1,17 @@
 //! What /proc tells about processes and the boot.
 
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::thread::sleep;
 use std::time::Duration;
+use std::time::Instant;
 
 use jiff::Timestamp;
 use nix::time::{ClockId, clock_gettime};
 use skep_common::procfs::ProcessStat;
 
 use crate::kernel::sys;
-use crate::records::state::ProcessId;
 
 /// A child that has ended, and its exit code: 128 and the signal's number if one killed it.
 ///
@@ -65,6 +67,30 @@ pub(crate) fn now() -> Timestamp {
 pub(crate) fn until_ms(left: Duration) -> u64 {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
     u64::try_from(now.saturating_add(left).as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A process, told apart from a later one of the same number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcessId {
+    /// Its number.
+    pub pid: i32,
+    /// Field 22 of /proc/PID/stat: clock ticks since boot.
+    pub start_time: u64,
+}
+
+impl ProcessId {
+    /// Whether the process is there and has not ended (a zombie has).
+    pub fn is_alive(self) -> bool {
+        skep_common::procfs::start_ticks(self.pid) == Some(self.start_time)
+    }
+
+    /// Waits until it has ended, no longer than `patience`. One that was killed lives on for a moment.
+    pub(crate) fn await_end(self, patience: Duration) {
+        let begun = Instant::now();
+        while self.is_alive() && begun.elapsed() < patience {
+            sleep(Duration::from_millis(1));
+        }
+    }
 }
 
 #[cfg(test)]

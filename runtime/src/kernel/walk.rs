@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, open, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat};
 
-use super::own_ids::OwnIds;
+use super::subids::OwnIds;
 
 /// Symbolic links followed in one walk, as the kernel's own limit.
 const LINKS_MAX: usize = 40;

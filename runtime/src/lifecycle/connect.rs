@@ -6,7 +6,7 @@ use skep_net::{DnsPorts, Endpoint, Sandbox, SandboxId};
 
 use crate::error::{Error, Result};
 use crate::files;
-use crate::lifecycle::launch::Launch;
+use crate::launch::Launch;
 use crate::lifecycle::network::{Joined, wanted_endpoints};
 use crate::lifecycle::{hosts, shared_files};
 use crate::records::config::{ContainerRecord, EndpointConfig, NetworkMode};

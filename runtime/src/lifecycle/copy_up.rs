@@ -13,7 +13,8 @@ use std::path::Path;
 use nix::sys::stat::{SFlag, fstat};
 use skep_image::Image;
 
-use crate::error::{DisplayChain, Error, Result};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::files;
 use crate::kernel::Layers;
 use crate::kernel::copy_tree;

@@ -20,7 +20,7 @@ use crate::lifecycle::user_namespace::Wanted;
 use crate::lifecycle::{copy_up, hosts, network};
 use crate::logs::settings;
 use crate::records::config::{self, ContainerConfig, ContainerRecord, MountPoint, MountSpec, MountType, NetworkMode};
-use crate::records::made_up_names::made_up_name;
+use crate::records::name_generator::made_up_name;
 use crate::records::resolve;
 use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
 use crate::records::state::ContainerState;

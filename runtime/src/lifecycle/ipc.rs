@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::files;
 use crate::kernel::Shm;
 use crate::kernel::filesystem::mount_from;
-use crate::lifecycle::launch::Launch;
+use crate::launch::Launch;
 use crate::records::config::ContainerRecord;
 use crate::runtime::Runtime;
 

@@ -3,15 +3,13 @@
 mod connect;
 pub(crate) mod copy_up;
 pub(crate) mod create;
-pub(crate) mod docker_settings;
-pub(crate) mod heal;
+mod dependencies;
 pub(crate) mod hosts;
 mod ipc;
 mod labels;
-pub(crate) mod launch;
 mod links;
-mod need;
 pub(crate) mod network;
+pub(crate) mod recovery;
 pub(crate) mod remove;
 mod shared_files;
 mod shutdown;

@@ -10,10 +10,11 @@ use skep_net::{
     PublishedPort, Sandbox, SandboxId, SandboxIntent,
 };
 
-use crate::error::{DisplayChain, Error, Result};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::files;
 use crate::kernel::{FileBind, Namespace};
-use crate::lifecycle::launch::{DnsSettings, Launch};
+use crate::launch::{DnsSettings, Launch};
 use crate::records::config::{ContainerConfig, ContainerRecord, EndpointConfig, NetworkMode};
 use crate::runtime::Runtime;
 

@@ -10,11 +10,11 @@ use crate::error::{Error, Result};
 use crate::files;
 use crate::kernel::quota;
 use crate::lifecycle::stop::KILL_PATIENCE;
-use crate::records::allowed::Verb;
 use crate::records::config::{ContainerRecord, MountType, NetworkMode};
+use crate::records::transitions::Verb;
 use crate::runtime::Runtime;
-use crate::streams::ahead;
 use crate::streams::control::Request;
+use crate::streams::early_attach;
 
 /// How to remove.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -149,7 +149,7 @@ impl Runtime {
                 }
             }
         }
-        ahead::turn_away(self.roots(), id);
+        early_attach::turn_away(self.roots(), id);
         self.forget_last_word(id);
         quota::release(&paths.directory, &paths.upper());
         files::remove_tree(&paths.directory)?;

@@ -4,6 +4,7 @@
 //! before the first change until the shim has put its name into state.json: the lock's descriptor
 //! travels to the shim, so that there is no moment at which a kill leaves both out.
 
+use crate::records::state::SETTLE_PATIENCE;
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -18,35 +19,35 @@ use skep_net::{DnsPorts, SandboxId};
 
 use crate::cdi;
 use crate::docker_paths::{Source, activator};
-use crate::error::{DisplayChain, Error, Result};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::files::{self, Durability, FileLock};
 use crate::kernel::helper::Helper;
-use crate::kernel::memory::Handed;
+use crate::kernel::process::ProcessId;
+use crate::kernel::secret_files::Handed;
 use crate::kernel::{
     self, AppArmor, CgroupPath, Contents, FileBind, KernelConfig, Layers, Mount, Namespace, Namespaces, Rootfs,
     Seccomp, descriptors, process,
 };
+use crate::launch::Launch;
 use crate::lifecycle::create::provide_sources;
 use crate::lifecycle::hosts::{self, Dns, Hosts, Resolver};
-use crate::lifecycle::launch::Launch;
 use crate::lifecycle::links::Linked;
 use crate::lifecycle::network::Joined;
 use crate::logs::attributes::Subject;
 use crate::logs::settings::{self, LogSettings};
-use crate::records::allowed::Verb;
 use crate::records::config::MountType;
 use crate::records::config::{self, ContainerRecord, NetworkMode};
 use crate::records::resolve;
 use crate::records::roots::ContainerPaths;
-use crate::records::state::{ContainerState, ProcessId};
+use crate::records::state::ContainerState;
+use crate::records::transitions::Verb;
 use crate::runtime::Runtime;
-use crate::streams::ahead;
 use crate::streams::attach::Attach;
 use crate::streams::control::{self, Order, StartReport};
+use crate::streams::early_attach;
 use crate::streams::session::Session;
 
-/// How long a shim may take to go, or to start its container.
-pub(crate) const SETTLE_PATIENCE: Duration = Duration::from_secs(60);
 /// How often it is looked whether a shim that has not reported yet is there.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -173,7 +174,7 @@ impl Runtime {
             state.init = None;
             state.store(&self.paths(&record.id), Durability::Durable).ok();
         }
-        ahead::turn_away(self.roots(), &record.id);
+        early_attach::turn_away(self.roots(), &record.id);
         error
     }
 

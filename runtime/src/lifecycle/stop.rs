@@ -14,13 +14,14 @@ use crate::error::{Error, Result};
 use crate::files::{self, Durability, FileLock};
 use crate::kernel::BlockLimitKind;
 use crate::kernel::cgroup::Paths as Cgroup;
-use crate::kernel::memory::Handed;
+use crate::kernel::process::ProcessId;
+use crate::kernel::secret_files::Handed;
 use crate::kernel::{process, sys};
-use crate::lifecycle::launch::Launch;
-use crate::records::allowed::Verb;
+use crate::launch::Launch;
 use crate::records::config::{ContainerRecord, Limits, RestartPolicy};
 use crate::records::resolve;
-use crate::records::state::{ContainerState, ProcessId};
+use crate::records::state::ContainerState;
+use crate::records::transitions::Verb;
 use crate::runtime::Runtime;
 use crate::streams::control::{self, Ended, Request, kind};
 

@@ -11,7 +11,7 @@ use skep_common::daemon_json::{self, PATH as SETTINGS};
 use skep_common::id_map::in_user_namespace;
 use skep_net::SandboxId;
 
-use super::need;
+use super::dependencies;
 use crate::error::{Error, Result};
 use crate::files::FileLock;
 use crate::kernel::{Mount, MountKind};
@@ -84,7 +84,7 @@ impl Runtime {
         let wanted = Wanted::of(&config.userns_mode)?;
         let has_own = matches!(wanted, Wanted::Own(_));
         let default = if wanted == Wanted::Default { default_ids() } else { Ok(None) };
-        let is_alone = need::shares(config).next().is_none();
+        let is_alone = dependencies::shares(config).next().is_none();
         if wanted == Wanted::Host || (!has_own && is_alone && matches!(default, Ok(None))) {
             return Ok(None);
         }
@@ -96,7 +96,7 @@ impl Runtime {
         }
         let default = default?;
         // Whoever is not there yet is missed at the start.
-        let shared = need::shares(config).filter_map(|other| self.record(other).ok());
+        let shared = dependencies::shares(config).filter_map(|other| self.record(other).ok());
         let mut shared = shared.map(|(record, _)| record.resolved.own_ids);
         let first = shared.next();
         if first.is_some_and(|first| shared.any(|other| other != first)) {
@@ -138,7 +138,7 @@ impl Runtime {
         if record.resolved.own_ids.is_none() {
             return Ok(());
         }
-        for other in need::shares(&record.config) {
+        for other in dependencies::shares(&record.config) {
             let (other, _) = self.record(other)?;
             if other.resolved.own_ids != record.resolved.own_ids {
                 return Err(Error::InvalidConfig(format!(
@@ -175,7 +175,7 @@ impl Runtime {
             let (_, state) = self.record(other).ok()?;
             File::open(format!("/proc/{}/ns/user", state.init?.pid)).ok()
         };
-        let shared = need::shares(&record.config).find_map(users_of);
+        let shared = dependencies::shares(&record.config).find_map(users_of);
         Ok(self.net().provide_namespace(sandbox, || ids.new_network(shared.as_ref().map(AsFd::as_fd)))?)
     }
 }

@@ -18,9 +18,9 @@ use super::file::names;
 use super::part::{Look, Part, Text};
 use super::settings::kept_at;
 use crate::error::{Error, Result};
+use crate::follow::{Follow, Read};
 use crate::runtime::Runtime;
-use crate::streams::follow::{Follow, Read};
-use crate::streams::watch::Watch;
+use crate::watch::Watch;
 
 /// What part of a log is asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -284,9 +284,10 @@ mod tests {
     use super::*;
     use crate::files;
     use crate::kernel::process;
+    use crate::kernel::process::ProcessId;
     use crate::records::config::{self, ContainerConfig, ContainerRecord, ResolvedConfig};
     use crate::records::roots::Roots;
-    use crate::records::state::{ContainerState, ProcessId, Status};
+    use crate::records::state::{ContainerState, Status};
 
     /// A container of which there are the records only.
     struct Container {

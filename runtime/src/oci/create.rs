@@ -14,13 +14,13 @@ use super::error::{Error, Result};
 use super::record::Record;
 use super::specification::{self, Asked};
 use super::{Containers, LOCK, check_terminal, checked, delivered, end, lock, resctrl, resources, tell_pid};
-use crate::error::DisplayChain;
-use crate::kernel::bundle::gate::Gate;
+use crate::error_chain::DisplayChain;
+use crate::kernel::bundle::start_barrier::Gate;
 use crate::kernel::bundle::{Bundle, Provided, launch};
 use crate::kernel::cgroup::Paths;
 use crate::kernel::cgroup::systemd::{Holder, Scope};
-use crate::kernel::{CgroupPath, KernelError, seal, sys};
-use crate::records::state::ProcessId;
+use crate::kernel::process::ProcessId;
+use crate::kernel::{CgroupPath, KernelError, harden, sys};
 
 /// How a container is made.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -155,7 +155,7 @@ pub(super) fn prepare(callers: &[RawFd], listening: u32, more_files: u32) -> Res
         sys::dup_onto(sys::borrow(*number), *number)
             .map_err(Error::system("keep a descriptor that is to be preserved"))?;
     }
-    seal::prepare_in_place()?;
+    harden::prepare_in_place()?;
     Ok(found)
 }
 

@@ -44,9 +44,9 @@ pub use exec::{ExecOptions, Executed};
 pub use features::features;
 pub use record::Status;
 
-use crate::error::DisplayChain;
-use crate::kernel::bundle::gate;
+use crate::error_chain::DisplayChain;
 use crate::kernel::bundle::hooks::{self, State as HookState, Surroundings};
+use crate::kernel::bundle::start_barrier;
 use crate::kernel::cgroup::Paths;
 use crate::kernel::filesystem::unmount;
 use crate::kernel::{KernelError, process, status};
@@ -162,7 +162,7 @@ impl Containers {
             Status::Running => return Err(Error::WrongState("cannot start an already running container".to_owned())),
             other => return Err(Error::WrongState(format!("cannot start a container in the {other} state"))),
         }
-        let said = gate::pass(&directory).map_err(Error::system("start the container's first process"))?;
+        let said = start_barrier::pass(&directory).map_err(Error::system("start the container's first process"))?;
         if let Some(error) = said {
             return Err(Error::Process(KernelError::Process(error)));
         }

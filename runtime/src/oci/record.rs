@@ -19,11 +19,11 @@ use skep_common::files::{self, Durability};
 
 use super::error::Result;
 use crate::kernel::CgroupPath;
-use crate::kernel::bundle::gate;
+use crate::kernel::bundle::start_barrier;
 use crate::kernel::cgroup::Paths;
 use crate::kernel::cgroup::systemd::Scope;
 use crate::kernel::process;
-use crate::records::state::ProcessId;
+use crate::kernel::process::ProcessId;
 
 const STATE: &str = "state.json";
 const FORMAT: u32 = 1;
@@ -128,7 +128,7 @@ impl Record {
             None => Status::Creating,
             Some(init) if !init.is_alive() => Status::Stopped,
             Some(_) if Paths::find(&self.cgroup).is_ok_and(|cgroups| cgroups.is_frozen()) => Status::Paused,
-            Some(_) if gate::is_shut(directory) => Status::Created,
+            Some(_) if start_barrier::is_shut(directory) => Status::Created,
             Some(_) => Status::Running,
         }
     }

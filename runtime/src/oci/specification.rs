@@ -25,7 +25,7 @@ use crate::kernel::bundle::options::{self, Options};
 use crate::kernel::bundle::users::{IdMaps, Ids, Range};
 use crate::kernel::bundle::{Bundle, CLONE_NEWTIME, Mount, Namespace, What};
 use crate::kernel::cgroup::systemd::Scope;
-use crate::kernel::lastmile::Treatment;
+use crate::kernel::pre_exec::Treatment;
 use crate::kernel::spec::check_parameter;
 use crate::kernel::sys::schedule::MemoryPolicy;
 
@@ -505,7 +505,7 @@ mod tests {
             (|text| text["mounts"][0] = json!({ "destination": "/x", "options": ["bind"] }), "no source"),
         ];
         for (change, name) in changes {
-            let error = crate::error::DisplayChain(&bundle(change).unwrap_err()).to_string();
+            let error = crate::error_chain::DisplayChain(&bundle(change).unwrap_err()).to_string();
             assert!(error.contains(name), "{error} should name {name}");
         }
     }
@@ -519,7 +519,7 @@ mod tests {
         let rule = json!({ "names": ["mkdir"], "action": "SCMP_ACT_ERRNO", "args": [value] });
         sound["linux"]["seccomp"] = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule] });
         bundle(|text| text.clone_from(&sound)).unwrap();
-        crate::hostile_json::each(&sound, |hostile| _ = bundle(|text| *text = hostile));
+        skep_test_support::fuzz_json::each(&sound, |hostile| _ = bundle(|text| *text = hostile));
     }
 
     #[test]
@@ -541,7 +541,9 @@ mod tests {
         for (name, flag) in [("SCHED_FLAG_RESET_ON_FORK", 1), ("SCHED_FLAG_DL_OVERRUN", 4)] {
             assert_eq!(scheduler(name).unwrap().0.plan.treatment.scheduling.unwrap().flags, flag);
         }
-        assert!(crate::error::DisplayChain(&scheduler("SCHED_FLAG_WISH").unwrap_err()).to_string().contains("WISH"));
+        assert!(
+            crate::error_chain::DisplayChain(&scheduler("SCHED_FLAG_WISH").unwrap_err()).to_string().contains("WISH")
+        );
     }
 
     #[test]

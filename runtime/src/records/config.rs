@@ -434,7 +434,7 @@ pub struct MountPoint {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::formats;
+    use skep_test_support::formats;
 
     #[test]
     fn nothing_is_left_out_of_a_record_that_another_release_has_written() {

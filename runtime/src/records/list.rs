@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_net::{BoundPort, Sandbox};
 
-use crate::error::{DisplayChain, Result};
+use crate::error::Result;
+use crate::error_chain::DisplayChain;
 use crate::files;
 use crate::records::config::{ContainerRecord, MountPoint, NetworkMode};
 use crate::records::state::{ContainerState, Watched};

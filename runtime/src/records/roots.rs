@@ -25,7 +25,7 @@
 //!   volumes/<name>/                who uses a volume that is elsewhere: see crate::lifecycle::volumes
 //!   ended/<id>                     what a shim could not write to state.json at its end, until that is healed
 //!   filters/                       compiled seccomp filters
-//!   ahead/                         who waits for a container to be started: see crate::streams::ahead
+//!   ahead/                         who waits for a container to be started: see crate::streams::early_attach
 //!   events/                        see crate::events
 //!   netns/ net/ dns/               skep_net::Net
 //!   keeper.{json,lock,making}      of an ordinary user: see crate::rootless

@@ -4,12 +4,13 @@
 //! everyone without a lock, since it is replaced by rename. Invariant: a state that says
 //! `Running` is only believed while its shim lives.
 
+pub use crate::kernel::process::ProcessId;
+
 use std::fmt;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -65,30 +66,6 @@ impl Status {
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
-    }
-}
-
-/// A process, told apart from a later one of the same number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessId {
-    /// Its number.
-    pub pid: i32,
-    /// Field 22 of /proc/PID/stat: clock ticks since boot.
-    pub start_time: u64,
-}
-
-impl ProcessId {
-    /// Whether the process is there and has not ended (a zombie has).
-    pub fn is_alive(self) -> bool {
-        skep_common::procfs::start_ticks(self.pid) == Some(self.start_time)
-    }
-
-    /// Waits until it has ended, no longer than `patience`. One that was killed lives on for a moment.
-    pub(crate) fn await_end(self, patience: Duration) {
-        let begun = Instant::now();
-        while self.is_alive() && begun.elapsed() < patience {
-            sleep(Duration::from_millis(1));
-        }
     }
 }
 
@@ -236,13 +213,19 @@ pub struct HealthResult {
     pub output: String,
 }
 
+/// Exit code of a container whose shim was killed, and which was killed for it.
+pub(crate) const KILLED: i32 = 137;
+
+/// How long a shim may take to go, or to start its container.
+pub(crate) const SETTLE_PATIENCE: Duration = Duration::from_secs(60);
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::formats;
+    use skep_test_support::formats;
 
     #[test]
     fn a_container_stands_as_another_release_has_left_it() {

@@ -399,8 +399,8 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
-    use crate::formats;
     use crate::records::roots::Roots;
+    use skep_test_support::formats;
 
     fn volumes_below(directory: &Path) -> Volumes {
         let roots = Roots { root: directory.join("root"), run_root: directory.join("run"), ..Roots::default() };

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use skep_net::{Net, NetPaths};
 
 use super::namespaces::Namespaces;
-use crate::error::{DisplayChain, Error, Result};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::files::{self, FileLock};
 use crate::kernel::helper::Helper;
+use crate::kernel::process::ProcessId;
 use crate::kernel::{cgroup, process};
 use crate::records::roots::Roots;
-use crate::records::state::ProcessId;
-use crate::said;
+use crate::shim_log;
 
 /// Of which everybody in the namespaces has a share.
 pub(super) fn lock(run_root: &Path) -> PathBuf {
@@ -69,7 +70,7 @@ pub(super) fn start(roots: &Roots) -> Result<()> {
 
 /// The keeper's whole life; the result is its exit code.
 pub(crate) fn main(roots: &Roots) -> i32 {
-    said::keep(&roots.root);
+    shim_log::keep(&roots.root);
     match keep(roots) {
         Ok(()) => 0,
         // The directory is gone with the user's session.

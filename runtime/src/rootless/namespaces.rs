@@ -16,12 +16,13 @@ use nix::unistd::Pid;
 use super::ids;
 use crate::error::{Error, Result};
 use crate::files;
-use crate::kernel::lastmile::setup_error;
+use crate::kernel::pre_exec::setup_error;
 use crate::kernel::process;
+use crate::kernel::process::ProcessId;
 use crate::kernel::status::{self, Message, Report, listen, tell, wait_for_byte};
 use crate::kernel::sys::{self, Fork};
 use crate::records::roots::Roots;
-use crate::records::state::{ContainerState, ProcessId};
+use crate::records::state::ContainerState;
 
 /// How long killed programs may take to end, and the time between two looks.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -6,13 +6,16 @@ use std::time::Instant;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::Signal;
 
-use super::life::Phase;
-use super::{Shim, restart};
-use crate::error::{DisplayChain, Error, Result};
+use super::Shim;
+use super::run_state::Phase;
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::files::{self, Durability};
 use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::process;
-use crate::records::state::{ContainerState, ProcessId, Status};
+use crate::kernel::process::ProcessId;
+use crate::records::restart_policy;
+use crate::records::state::{ContainerState, Status};
 use crate::runtime::Runtime;
 use crate::streams::control::{Ended, kind};
 
@@ -32,7 +35,7 @@ impl Shim {
         self.state.exit_code = exit_code;
         self.state.oom_killed = kills > life.oom_kills;
         self.state.finished_at = Some(process::now());
-        if !self.is_ending() && restart::wanted(self.rules.policy, exit_code, self.state.restart_count) {
+        if !self.is_ending() && restart_policy::wanted(self.rules.policy, exit_code, self.state.restart_count) {
             self.state.status = Status::Restarting;
             self.phase = Phase::Between(Instant::now() + self.backoff.next(life.began.elapsed()));
             self.clients.life_over(exit_code);

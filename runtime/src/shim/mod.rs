@@ -22,26 +22,23 @@
 //! Invariants: single-threaded; never blocks on a client, or on whoever gets the log; the only writer of state.json while it
 //! lives, and of the log, if no process of its own is; holds nothing that is not needed until the end.
 
-mod begin;
 mod client;
 mod clients;
 mod end;
+mod event_loop;
 mod health;
 mod lease;
-mod life;
 mod log;
-mod minder;
 mod namespaces;
-mod order;
 mod output;
 mod poll;
 pub(crate) mod ports;
 mod prober;
 mod requests;
-mod restart;
+mod run_state;
 mod signals;
-
-pub(crate) use restart::wanted as restart_wanted;
+mod start;
+mod start_request;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -53,24 +50,24 @@ use skep_net::dns::Server;
 
 use self::clients::Clients;
 use self::lease::Lease;
-use self::life::{Phase, Rules};
-use self::order::Given;
 use self::output::Output;
 use self::ports::Ports;
-use self::restart::Backoff;
+use self::run_state::{Phase, Rules};
+use self::start_request::Given;
 use crate::error::{Error, Result};
 use crate::events::Journal;
 use crate::files::{self, Durability};
-use crate::kernel::memory::Handed;
+use crate::kernel::secret_files::Handed;
 use crate::kernel::{self, MountKind, Namespace, Shm, cgroup, inherited, process};
-use crate::lifecycle::launch::Launch;
+use crate::launch::Launch;
 use crate::records::config;
+use crate::records::restart_policy::Backoff;
 use crate::records::roots::{ContainerPaths, Roots};
 use crate::records::state::ContainerState;
 use crate::rootless::{self, Presence};
-use crate::said;
-use crate::streams::ahead;
+use crate::shim_log;
 use crate::streams::control::StartReport;
+use crate::streams::early_attach;
 
 /// How likely the kernel is to end a shim when memory runs out: as docker's.
 const OOM_SCORE: i32 = -998;
@@ -118,15 +115,15 @@ pub(crate) fn main(roots: Roots, id: String) -> i32 {
     let Ok(starter) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
     let mut starter = UnixStream::from(starter);
     if let Err(error) = part(&starter) {
-        order::report(&mut starter, &order::failed(&error));
+        start_request::report(&mut starter, &start_request::failed(&error));
         return 125;
     }
     let report = starter.try_clone();
-    match order::receive(roots, id, starter).and_then(run) {
+    match start_request::receive(roots, id, starter).and_then(run) {
         Ok(()) => 0,
         Err(error) => {
             if let Ok(mut starter) = report {
-                order::report(&mut starter, &order::failed(&error));
+                start_request::report(&mut starter, &start_request::failed(&error));
             }
             125
         }
@@ -150,7 +147,7 @@ fn run(given: Given) -> Result<()> {
     let signals = signals::block()?;
     let launch = Launch::load(&place.paths)?;
     let presence = Presence::keep(&place.roots.run_root)?;
-    said::keep(&place.roots.root);
+    shim_log::keep(&place.roots.root);
     cgroup::leave_callers(&place.roots.cgroup_parent, &rootless::attendants(&place.roots));
     let sources = launch.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Bind { source, .. } => Some(source.as_path()),
@@ -163,7 +160,7 @@ fn run(given: Given) -> Result<()> {
     namespaces::release(own_network(&launch), &place.roots, sources.chain(shared_memory));
     let state = enter_name(&place.paths, order.restarted)?;
     // Under the lock: who comes later finds a container that runs.
-    let waiting = ahead::call(&place.roots, &place.id);
+    let waiting = early_attach::call(&place.roots, &place.id);
     drop(lock);
     let clients = Clients::listen(&place.paths)?;
     let mut shim = Shim {
@@ -174,7 +171,7 @@ fn run(given: Given) -> Result<()> {
         is_being_removed: false,
         trim_at: None,
         output: Output::new(&launch.log, &place),
-        dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| begin::name_server(settings, sockets)),
+        dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| start::name_server(settings, sockets)),
         ports: Ports::default(),
         _presence: presence,
         lease: order.lease_until_ms.map(Lease::until).transpose().map_err(Error::system("timerfd"))?,
@@ -191,12 +188,12 @@ fn run(given: Given) -> Result<()> {
     }
     shim.admit_waiting(waiting);
     match published.and_then(|()| shim.begin(launch)) {
-        Ok(warnings) => order::report(&mut starter, &StartReport::Started { warnings }),
+        Ok(warnings) => start_request::report(&mut starter, &StartReport::Started { warnings }),
         Err(error) => {
             let (message, exit_code) = shim.not_begun(&error);
             shim.save();
             shim.tear_down();
-            order::report(&mut starter, &StartReport::Failed { message, exit_code });
+            start_request::report(&mut starter, &StartReport::Failed { message, exit_code });
             return Ok(());
         }
     }

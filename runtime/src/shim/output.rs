@@ -5,7 +5,7 @@ use super::clients::Clients;
 use super::log::Log;
 use crate::logs::LogStream;
 use crate::logs::settings::LogSettings;
-use crate::streams::ends::StreamEnds;
+use crate::streams::stdio::StreamEnds;
 
 /// Reads of one stream in a row.
 const BURST: usize = 16;

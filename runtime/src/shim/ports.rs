@@ -13,12 +13,13 @@ use nix::sched::{CloneFlags, setns};
 use skep_net::{Doors, HeldPorts, HostPort, Net, NetPaths, SandboxId};
 
 use super::Place;
-use super::restart::Backoff;
-use crate::error::{DisplayChain, Error, Result};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::kernel::descriptors;
 use crate::kernel::helper::Helper;
+use crate::records::restart_policy::Backoff;
 use crate::records::roots::Roots;
-use crate::said;
+use crate::shim_log;
 
 /// The ports, as long as this is there.
 #[derive(Debug, Default)]
@@ -155,7 +156,7 @@ fn take_over(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
 /// The life of that process; the result is its exit code. Its standard input is the mount namespace in which the user's network
 /// is found, its standard output the shim.
 pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
-    said::keep(&roots.root);
+    shim_log::keep(&roots.root);
     nix::sys::prctl::set_name(c"skep-ports").ok();
     let lead = || -> Result<()> {
         setns(io::stdin(), CloneFlags::CLONE_NEWNS).map_err(|errno| Error::system("setns")(errno.into()))?;

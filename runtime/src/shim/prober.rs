@@ -12,9 +12,10 @@ use nix::unistd::{Pid, pipe2};
 use skep_common::duration;
 
 use crate::kernel::exec::{self, ExecConfig, Underway};
+use crate::kernel::process::ProcessId;
 use crate::kernel::{KernelConfig, Process, Stdio};
 use crate::records::config::HealthCheck;
-use crate::records::state::{HealthResult, ProcessId};
+use crate::records::state::HealthResult;
 use crate::shim::health;
 
 /// Output kept of one probe, bytes.
@@ -118,7 +119,7 @@ impl Prober {
                 self.running = Some(Running { process, output, text, start, deadline, timed_out: false });
                 None
             }
-            Ok((_, Err(error))) => failed(crate::error::DisplayChain(&error).to_string()),
+            Ok((_, Err(error))) => failed(crate::error_chain::DisplayChain(&error).to_string()),
             Err(error) => failed(error.to_string()),
         }
     }

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use skep_net::dns::Server;
 
-use super::life::Phase;
-use super::{Shim, begin};
-use crate::error::{DisplayChain, Error, Result};
+use super::run_state::Phase;
+use super::{Shim, start};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::kernel::Namespace;
 use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::sys;
-use crate::lifecycle::launch::Launch;
+use crate::launch::Launch;
 use crate::lifecycle::start::DnsSockets;
 use crate::records::state::Status;
 use crate::streams::control::{Request, kind};
@@ -138,7 +139,7 @@ impl Shim {
     fn renew_names(&mut self) -> Result<Vec<u8>> {
         let launch = Launch::load(&self.place.paths)?;
         let missing = || Error::InvalidConfig("the container has no names".to_owned());
-        let config = begin::names(launch.dns.as_ref().ok_or_else(missing)?);
+        let config = start::names(launch.dns.as_ref().ok_or_else(missing)?);
         match &mut self.dns {
             Some(server) => server.change(config),
             None => {

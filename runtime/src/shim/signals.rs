@@ -5,7 +5,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use skep_common::error::MACHINE_WENT_DOWN;
 
 use super::Shim;
-use super::life::Phase;
+use super::run_state::Phase;
 use crate::error::{Error, Result};
 use crate::kernel::process;
 

@@ -3,7 +3,7 @@
 //! Called by whoever serves people or programs, from any thread; `start` makes the same session before the program runs.
 
 use crate::error::Result;
-use crate::records::allowed::Verb;
+use crate::records::transitions::Verb;
 use crate::runtime::Runtime;
 use crate::streams::control::Request;
 use crate::streams::session::Session;

@@ -27,7 +27,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::ProcessError;
-use crate::records::state::ProcessId;
+use crate::kernel::process::ProcessId;
 use crate::streams::exec::ExecOptions;
 
 /// Longest payload of a frame, bytes.
@@ -270,10 +270,10 @@ pub(crate) fn send_request(stream: &mut UnixStream, request: &Request) -> io::Re
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::formats;
     use crate::streams::codec::OutputDecoder;
     use proptest::prelude::*;
     use serde_json::Value;
+    use skep_test_support::formats;
 
     /// A shim is of the release that has started its container, and a command of another.
     #[test]
@@ -318,7 +318,7 @@ mod tests {
         let input =
             [frame(kind::STDIN, b"text"), frame(kind::WINDOW, &[0, 24, 0, 80]), frame(kind::LEAVE, b"")].concat();
         let output = [frame(kind::STDOUT, b"text"), json_frame(kind::ENDED, &Ended { exit_code: 7 })].concat();
-        crate::hostile_octets::each(&[resize, input, output], |bytes| {
+        skep_test_support::fuzz_bytes::each(&[resize, input, output], |bytes| {
             let mut decoder = Decoder::default();
             decoder.push(bytes);
             while let Ok(Some((_, payload))) = decoder.next() {

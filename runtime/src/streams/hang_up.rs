@@ -8,9 +8,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result};
-use crate::lifecycle::heal::KILLED;
-use crate::lifecycle::start::SETTLE_PATIENCE;
-use crate::records::state::ProcessId;
+use crate::kernel::process::ProcessId;
+use crate::records::state::KILLED;
+use crate::records::state::SETTLE_PATIENCE;
 use crate::runtime::Runtime;
 
 /// How long a shim that hung up may take to end, before it counts as one that lives on.

@@ -3,16 +3,14 @@
 //! Each is a value that its holder drives and may drop at any time. Nothing here touches the standard streams, the
 //! terminal or the signals of the calling process.
 
-pub(crate) mod ahead;
 pub(crate) mod attach;
 pub(crate) mod codec;
 pub(crate) mod control;
-pub(crate) mod ends;
+pub(crate) mod early_attach;
 pub(crate) mod exec;
-pub(crate) mod follow;
 pub(crate) mod framed;
 pub(crate) mod hang_up;
 pub(crate) mod session;
 pub(crate) mod stats;
+pub(crate) mod stdio;
 pub(crate) mod terminal;
-pub(crate) mod watch;

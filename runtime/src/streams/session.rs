@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::kernel::process;
-use crate::records::state::ProcessId;
+use crate::kernel::process::ProcessId;
 use crate::runtime::Runtime;
 
 /// A connection to the streams of a program in a container.

@@ -9,9 +9,9 @@ use skep_common::procfs::{self, ProcessStat, TICKS_PER_SECOND};
 
 use crate::error::Result;
 use crate::kernel::cgroup::{Paths, Stats, Usage};
-use crate::records::allowed::Verb;
+use crate::kernel::process::ProcessId;
 use crate::records::config::ContainerRecord;
-use crate::records::state::ProcessId;
+use crate::records::transitions::Verb;
 use crate::runtime::Runtime;
 
 /// Where bytes that came in stand among an interface's counters.

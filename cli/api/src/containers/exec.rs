@@ -18,7 +18,7 @@ use skep_runtime::Output;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::execs::{Begun, Execs};
-use super::life::Size;
+use super::lifecycle::Size;
 use super::session::{Silence, Typist, keys, shown};
 use crate::Node;
 use crate::failure::Result;

@@ -20,8 +20,8 @@ use skep_runtime::{LogEntry, LogOptions, LogStream};
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::frames::{Channel, Framing};
+use crate::json_stream::Records;
 use crate::query::{Flag, Query};
-use crate::records::Records;
 use crate::version::Version;
 
 /// Lines as they come.

@@ -4,14 +4,14 @@
 //! once, and the container's next life finds who has come, whoever starts it.
 
 mod attach;
+mod compat;
+mod create;
 mod exec;
 mod execs;
 mod files;
-mod former;
-mod life;
+mod inspect;
+mod lifecycle;
 mod logs;
-mod look;
-mod make;
 mod session;
 mod stats;
 
@@ -26,29 +26,29 @@ use crate::failure::{Failure, Result};
 
 pub(crate) fn routes() -> Router<Node> {
     Router::new()
-        .route("/containers/json", get(look::list))
-        .route("/containers/create", post(make::create))
-        .route("/containers/prune", post(make::prune))
-        .route("/containers/{id}", delete(make::remove))
-        .route("/containers/{id}/{alias}", delete(make::remove_link))
-        .route("/containers/{id}/{alias}/json", get(look::inspect_link))
-        .route("/containers/{id}/update", post(make::update))
-        .route("/containers/{id}/rename", post(make::rename))
-        .route("/containers/{id}/json", get(look::inspect))
-        .route("/containers/{id}/top", get(look::top))
+        .route("/containers/json", get(inspect::list))
+        .route("/containers/create", post(create::create))
+        .route("/containers/prune", post(create::prune))
+        .route("/containers/{id}", delete(create::remove))
+        .route("/containers/{id}/{alias}", delete(create::remove_link))
+        .route("/containers/{id}/{alias}/json", get(inspect::inspect_link))
+        .route("/containers/{id}/update", post(create::update))
+        .route("/containers/{id}/rename", post(create::rename))
+        .route("/containers/{id}/json", get(inspect::inspect))
+        .route("/containers/{id}/top", get(inspect::top))
         .route("/containers/{id}/logs", get(logs::logs))
         .route("/containers/{id}/stats", get(stats::stats))
         .route("/containers/{id}/changes", get(files::changes))
         .route("/containers/{id}/export", get(files::export))
         .route("/containers/{id}/archive", get(files::pack).head(files::stat).put(files::unpack))
-        .route("/containers/{id}/start", post(life::start))
-        .route("/containers/{id}/stop", post(life::stop))
-        .route("/containers/{id}/restart", post(life::restart))
-        .route("/containers/{id}/kill", post(life::kill))
-        .route("/containers/{id}/pause", post(life::pause))
-        .route("/containers/{id}/unpause", post(life::unpause))
-        .route("/containers/{id}/resize", post(life::resize))
-        .route("/containers/{id}/wait", post(life::wait))
+        .route("/containers/{id}/start", post(lifecycle::start))
+        .route("/containers/{id}/stop", post(lifecycle::stop))
+        .route("/containers/{id}/restart", post(lifecycle::restart))
+        .route("/containers/{id}/kill", post(lifecycle::kill))
+        .route("/containers/{id}/pause", post(lifecycle::pause))
+        .route("/containers/{id}/unpause", post(lifecycle::unpause))
+        .route("/containers/{id}/resize", post(lifecycle::resize))
+        .route("/containers/{id}/wait", post(lifecycle::wait))
         .route("/containers/{id}/attach", post(attach::attach))
         .route("/containers/{id}/attach/ws", get(attach::attach_websocket))
         .route("/containers/{id}/exec", post(exec::create))

@@ -16,8 +16,8 @@ use skep_engine::docker::stats::Stats;
 
 use crate::Node;
 use crate::failure::{Failure, Result};
+use crate::json_stream::Records;
 use crate::query::{Flag, Query};
-use crate::records::Records;
 use crate::version::Version;
 
 /// Between two samples.

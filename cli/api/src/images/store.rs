@@ -15,9 +15,9 @@ use skep_image::Reference;
 
 use super::{Name, OfPlatform, name_of, only_platform, platform};
 use crate::Node;
-use crate::answer::{forget_empty, value};
 use crate::failure::{Failure, Result, no_such_page};
 use crate::query::{self, All, Filtered, Flag, Optional, Query};
+use crate::response::{forget_empty, value};
 use crate::transfer::aside;
 use crate::version::Version;
 

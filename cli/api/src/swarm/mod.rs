@@ -3,11 +3,11 @@
 //! Who changes an object names the version of it that was read. Clients know docker's "update out of sequence", which comes
 //! with the status of an error of the server's.
 
-mod blobs;
 mod cluster;
+mod compat;
 mod logs;
 mod nodes;
-mod older;
+mod secrets;
 mod services;
 mod tasks;
 
@@ -25,7 +25,7 @@ pub(crate) fn routes() -> Router<Node> {
         .merge(nodes::routes())
         .merge(services::routes())
         .merge(tasks::routes())
-        .merge(blobs::routes())
+        .merge(secrets::routes())
 }
 
 /// Which version of an object was read.

@@ -12,7 +12,7 @@ use skep_engine::services::image::Pinning;
 use skep_engine::services::{ListServices, insert_defaults};
 use skep_image::PullOptions;
 
-use super::{Seen, logs, older};
+use super::{Seen, compat, logs};
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::images::options;
@@ -171,11 +171,11 @@ async fn update(
         let registries = options(&node, &headers).await?;
         let pinning = Pinning { with_previous_auth, ..pinning(api, &registries) };
         name_builtin_networks(&node, &mut spec).await;
-        if api < older::COMPLETE
+        if api < compat::COMPLETE
             && let Some(container) = &mut spec.task_template.container_spec
         {
             let told = swarm.service(&id).await?.spec.task_template.container_spec;
-            older::keep(api, container, told.unwrap_or_default());
+            compat::keep(api, container, told.unwrap_or_default());
         }
         let changed = swarm.update_service(&id, version, &spec, &registries, pinning).await?;
         warnings = Some(changed.warnings).filter(|warnings| !warnings.is_empty());

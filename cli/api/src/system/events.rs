@@ -13,8 +13,8 @@ use skep_engine::time::moment;
 
 use crate::Node;
 use crate::failure::Result;
+use crate::json_stream::Records;
 use crate::query::{Query, filters};
-use crate::records::Records;
 use crate::version::Version;
 
 #[derive(Default, Deserialize)]

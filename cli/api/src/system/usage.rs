@@ -8,10 +8,10 @@ use skep_engine::docker::usage::DiskUsage;
 use skep_engine::usage::Kind;
 
 use crate::Node;
-use crate::answer::value;
 use crate::failure::Result;
 use crate::images::shape_summary;
 use crate::query::{All, Flag};
+use crate::response::value;
 use crate::transfer::aside;
 use crate::version::Version;
 

@@ -3,10 +3,10 @@
 //! Names and labels are those of docker's Compose, so that either finds what the other has made. What is as its file says stays.
 //! Everything is async: images are pulled, and containers are waited for, side by side.
 
+pub(crate) mod drift;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub(crate) mod hooks;
-pub(crate) mod kept;
 mod needs;
 mod request;
 pub(crate) mod shared;

@@ -5,7 +5,7 @@ use skep_compose::Project;
 use skep_compose::model::{Service, Volume};
 
 use super::shared::{labelled, network, refused};
-use super::{NETWORK, PROJECT, Tell, VERSION, VOLUME, kept, tell};
+use super::{NETWORK, PROJECT, Tell, VERSION, VOLUME, drift, tell};
 use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::docker::volume::CreateRequest;
@@ -28,7 +28,7 @@ impl Engine {
             // A name may be the beginning of another one's id.
             if let Some(present) = present.filter(|present| present.name == asked.name) {
                 let remedy = "remove it by `skep compose down`, or give it another name";
-                warnings.extend(kept::network(&network(asked, asked.labels.clone(), "bridge"), &present, remedy));
+                warnings.extend(drift::network(&network(asked, asked.labels.clone(), "bridge"), &present, remedy));
             }
         }
         for (key, asked) in project.volumes.iter().filter(|(_, asked)| !asked.external) {
@@ -39,7 +39,7 @@ impl Engine {
                 let name = &asked.name;
                 let remedy =
                     format!("remove it with all that it holds by `skep volume rm {name}`, or give it another name");
-                warnings.extend(kept::volume(&volume(asked, []), &present, &remedy));
+                warnings.extend(drift::volume(&volume(asked, []), &present, &remedy));
             }
         }
         Ok(warnings)

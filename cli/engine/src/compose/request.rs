@@ -8,7 +8,7 @@ use skep_compose::{Project, Warning};
 use super::shared::{self, device_requests, devices, health, labelled, limits, mount as to_mount, refused, variables};
 use super::{CONFIG_FILES, CONTAINER_NUMBER, DEPENDS_ON, ONE_OFF, PROJECT, SERVICE, VERSION, WORKING_DIRECTORY};
 use crate::containers::CreateContainer;
-use crate::containers::networks::INTERFACE_OPTION;
+use crate::convert::container::networks::INTERFACE_OPTION;
 use crate::docker::create::{
     Config, CreateRequest, DeviceRequest, EndpointAddresses, EndpointSettings, HostConfig, LogConfig, NetworkingConfig,
     PortBinding, Resources, RestartPolicy, ThrottleDevice, Ulimit, WeightDevice,

@@ -19,8 +19,8 @@ use super::{
     CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, INHERITED, Member, Tell, VERSION, WORKING_DIRECTORY, present, tell,
 };
 use crate::blocking::{aside, look};
-use crate::containers::mounts::bind;
 use crate::containers::{CreateContainer, RemoveContainer};
+use crate::convert::container::mounts::bind;
 use crate::docker::Named;
 use crate::docker::container::State;
 use crate::docker::create::CreateResponse;

@@ -4,9 +4,10 @@ use serde::{Deserialize, Serialize};
 use skep_runtime::Runtime;
 use skep_runtime::config::{MountSpec, MountType};
 
-use super::{config, leases, requested, validate};
+use super::{leases, requested};
 use crate::ErrorKind;
 use crate::blocking::aside;
+use crate::convert::container::{config, validate};
 use crate::docker::create::{CreateRequest, CreateResponse};
 use crate::engine::Engine;
 use crate::error::Result;
@@ -145,7 +146,7 @@ mod tests {
     use skep_runtime::Roots;
 
     use super::*;
-    use crate::docker::published::HOST_CONFIG;
+    use skep_test_support::docker_fields::HOST_CONFIG;
 
     /// Something to ask for by each field.
     const ASKED: &str = r#"{

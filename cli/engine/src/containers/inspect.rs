@@ -1,5 +1,7 @@
 //! `GET /containers/ID/json`: from what is recorded of a container to docker's JSON. Pure but for the records' reading.
 
+use crate::convert::container::or_null;
+use crate::convert::container::set;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
@@ -16,13 +18,14 @@ use skep_runtime::state::{ContainerState, Health, Status};
 use skep_runtime::{ContainerDetails, ContainerFiles, Volumes};
 
 use super::list::sizes;
-use super::{block, mounts, networks, requested};
+use super::requested;
+use crate::convert::container::{block, mounts, networks};
 use crate::docker::container::{self as docker, Container, NetworkSettings, State};
 use crate::docker::create::{
     Config, DeviceMapping, DeviceRequest, EndpointAddresses, EndpointSettings, HealthConfig, HostConfig, LogConfig,
     PortBinding, Resources, Ulimit,
 };
-use crate::docker::{Empty, NEVER, Named, create};
+use crate::docker::{NEVER, Named, create};
 use crate::engine::Engine;
 use crate::error::Result;
 
@@ -168,16 +171,6 @@ fn health_of(state: &ContainerState, health: &Health) -> docker::Health {
         failing_streak: health.failing_streak,
         log: Some(log.collect()),
     }
-}
-
-/// The keys of one of Go's sets.
-pub(crate) fn set<'a>(items: impl IntoIterator<Item = &'a String>) -> Named<Empty> {
-    items.into_iter().map(|item| (item.clone(), Empty {})).collect()
-}
-
-/// As Go writes a list that was never begun: null.
-pub(crate) fn or_null(items: &[String]) -> Option<Vec<String>> {
-    (!items.is_empty()).then(|| items.to_vec())
 }
 
 fn host_mounts(config: &ContainerConfig) -> HostConfig {

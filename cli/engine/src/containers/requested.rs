@@ -8,9 +8,9 @@ use skep_common::mount_point::{same_place, target};
 use skep_image::ImageConfig;
 use skep_runtime::config::{ContainerRecord, HealthCheck};
 
-use super::config::health_check;
-use super::inspect::set;
-use super::mounts::bind;
+use crate::convert::container::config::health_check;
+use crate::convert::container::mounts::bind;
+use crate::convert::container::set;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, HealthConfig, HostConfig, Resources};
 

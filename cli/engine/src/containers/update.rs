@@ -2,7 +2,7 @@
 
 use skep_runtime::Update;
 
-use super::{block, config, limits};
+use crate::convert::container::{block, config, limits};
 use crate::docker::create::UpdateRequest;
 use crate::docker::refuse;
 use crate::engine::Engine;

@@ -6,9 +6,10 @@ use futures::StreamExt;
 use skep_cluster::api::{SwarmEvent, WatchEventsRequest, WatchEventsResponse};
 use skep_cluster::client::{Answers, Client};
 
-use super::{News, told};
+use super::News;
+use crate::convert::event;
 use crate::error::Result;
-use crate::swarm::ask_again;
+use crate::reconnect::ask_again;
 
 /// Events of the swarm. Dropped, nobody sends any more.
 pub(super) struct Following {
@@ -108,6 +109,6 @@ impl Following {
         if !notice.is_empty() {
             self.ready.push_back(News::Notice(notice));
         }
-        self.ready.extend(self.past.drain(..).flat_map(|event| told::messages(&event)).map(News::Event));
+        self.ready.extend(self.past.drain(..).flat_map(|event| event::messages(&event)).map(News::Event));
     }
 }

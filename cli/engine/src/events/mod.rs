@@ -1,8 +1,7 @@
 //! `GET /events`: what happens on this machine and, on a manager, in its swarm.
 
+mod filter;
 mod following;
-mod told;
-mod wanted;
 
 use std::time::Duration;
 
@@ -15,12 +14,12 @@ use skep_runtime::{Event, EventReader, Follow, Read, Subject};
 
 use self::following::Following;
 use crate::blocking::look;
+use crate::client::Swarm;
 use crate::docker::event::{Actor, Message};
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::filters::Filters;
 use crate::streams;
-use crate::swarm::Swarm;
 use crate::time::rfc3339;
 
 /// How long the managers may take to tell of the past before it is told without them.
@@ -51,12 +50,12 @@ impl ReadEvents {
                 rfc3339(Some(since)),
                 rfc3339(Some(until))
             ))),
-            _ => wanted::check(&self.filters),
+            _ => filter::check(&self.filters),
         }
     }
 
     fn wants(&self, event: &Message) -> bool {
-        wanted::wants(&self.filters, event)
+        filter::wants(&self.filters, event)
     }
 }
 

@@ -16,9 +16,10 @@ use skep_net::SandboxId;
 use skep_runtime::state::{ContainerState, HealthStatus, Status};
 use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 
-use super::template::Facts;
 use super::watch::{self, Watched};
-use super::{Machine, blocking, container, hooks, logs, of_net, of_runtime, remove, tunnel, waiting};
+use super::{Machine, blocking, hooks, logs, of_net, of_runtime, remove, tunnel, waiting};
+use crate::convert::task_to_container;
+use crate::convert::template::Facts;
 use crate::host::hostname;
 use crate::ports::api_protocol;
 
@@ -110,7 +111,7 @@ impl TaskController {
         let image = &self.task.spec.container.image;
         self.machine.pulls.have(image, registry_auth).await?;
         let registry = |image: &str| image.parse::<Reference>().ok().map(|image| image.domain().to_owned());
-        for mounted in container::mounted_images(&self.task, &hostname())? {
+        for mounted in task_to_container::mounted_images(&self.task, &hostname())? {
             let is_there_too = registry(&mounted) == registry(image);
             self.machine.pulls.have(&mounted, if is_there_too { registry_auth } else { "" }).await?;
         }
@@ -118,7 +119,7 @@ impl TaskController {
     }
 
     /// The task's networks are assigned with it: they are here in a moment, or it is known why they cannot be made, or
-    /// [`container::config`] says which is not here.
+    /// [`task_to_container::config`] says which is not here.
     async fn have_networks(&self) -> Result<(), ExecutorError> {
         let deadline = tokio::time::Instant::now() + NETWORK_PATIENCE;
         let wanted = || {
@@ -159,7 +160,7 @@ impl Controller for TaskController {
                 return Err(ExecutorError::Temporary("the task is no longer wanted here".to_owned()));
             }
             machine.making(|| {
-                let config = container::config(&task, &hostname(), |network| machine.assigned(network))?;
+                let config = task_to_container::config(&task, &hostname(), |network| machine.assigned(network))?;
                 let created = machine.runtime.create_for_start(&config).map_err(of_runtime)?;
                 tracing::debug!(container.id = %created.id, "created");
                 machine.note_container(&task, Some(created.id));
@@ -177,10 +178,10 @@ impl Controller for TaskController {
             if state.leased && !wanted.spec.single {
                 of_lease(machine.runtime.lease(&id, None))?;
             }
-            if let Some(limits) = container::changed_limits(&record.config.limits, &wanted.spec) {
+            if let Some(limits) = task_to_container::changed_limits(&record.config.limits, &wanted.spec) {
                 machine.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(of_runtime)?;
             }
-            let ports = container::mesh_ports(&wanted);
+            let ports = task_to_container::mesh_ports(&wanted);
             let is_mesh = |network: &str| machine.assigned(network).is_some_and(|known| known.ingress);
             let leg = record.config.endpoints.iter().find(|leg| leg.overlay && is_mesh(&leg.network));
             match leg.filter(|leg| leg.published != ports) {

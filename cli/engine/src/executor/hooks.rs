@@ -14,9 +14,9 @@ use skep_cluster::model::{ContainerSpec, Hook};
 use skep_common::files::{Durability, replace_with_reserve};
 use skep_runtime::ExecOptions;
 
-use super::container::grace_seconds;
 use super::{Machine, blocking};
 use crate::compose::hooks::run;
+use crate::convert::task_to_container::grace_seconds;
 use crate::error::chain_of;
 
 /// Holds why those of the start have not done well; nothing once they have.

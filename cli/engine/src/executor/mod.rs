@@ -4,11 +4,10 @@
 //! are started by re-executing this program as their shim, just as `skep start` does, so that they never depend on
 //! the agent's life.
 
-mod check;
-mod container;
 mod controller;
 mod hooks;
 mod images;
+mod limiter;
 mod listeners;
 #[cfg(test)]
 mod log_tests;
@@ -17,12 +16,11 @@ mod network;
 #[cfg(test)]
 mod pull_tests;
 mod pulls;
-mod template;
 mod tunnel;
-mod turns;
 pub(crate) mod upgrade;
 mod watch;
 
+use crate::convert::task_to_container::Assigned;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -37,8 +35,8 @@ use skep_cluster::executor::{
 use skep_cluster::model::{
     AssignedNetwork, NetworkId, NetworkReport, NodeDescription, Platform, Resources, Task, TaskId,
 };
-use skep_common::at_once;
 use skep_common::limits::NANO_CPUS_PER_CPU;
+use skep_common::parallel;
 use skep_common::procfs::{self, processor_count};
 use skep_net::{Finding, HeldPorts, NodeIntent};
 use skep_runtime::config::TASK_LABEL;
@@ -46,18 +44,16 @@ use skep_runtime::kernel::cgroup;
 use skep_runtime::{RemoveOptions, Runtime, UsageSample};
 use tokio::sync::Notify;
 
-pub(crate) use check::check;
-pub(crate) use container::labels;
 pub(crate) use pulls::Pulled;
 pub use pulls::Registries;
 
+use self::limiter::Turns;
 use crate::VERSION;
 use crate::advertised::Told;
 use crate::docker::swarm::Advertised;
 use crate::error::chain_of;
 use crate::host::{hostname, load_balancer, memory_bytes};
 use crate::networks::VXLAN_OPTION;
-use turns::Turns;
 
 /// So many named devices are told of a machine, for every manager keeps them: more than any has.
 const DEVICES_MAX: usize = 1000;
@@ -109,15 +105,6 @@ struct Machine {
     tried: Arc<AtomicBool>,
     /// The node has left the swarm.
     left: RwLock<bool>,
-}
-
-/// What a task's container has to know of a network.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Assigned {
-    name: String,
-    ingress: bool,
-    /// No overlay: this machine gives out its addresses.
-    own: bool,
 }
 
 /// The networks assigned to this node, by id.
@@ -501,7 +488,7 @@ impl Executor for NodeExecutor {
             // One that cannot be removed keeps neither the others nor the networks.
             let containers = machine.runtime.labelled(TASK_LABEL).map_err(of_runtime)?;
             let mut removed = Vec::with_capacity(containers.len());
-            at_once::each(&containers, REMOVALS, |(_, id)| remove(&machine.runtime, id), |one| removed.push(one));
+            parallel::each(&containers, REMOVALS, |(_, id)| remove(&machine.runtime, id), |one| removed.push(one));
             *machine.networks() = Networks::default();
             machine.ports().retain(&[]);
             network::make_own(machine.runtime.net(), &[]);

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use ipnet::Ipv4Net;
 use skep_cluster::executor::{Configured, ExecutorError, NodeNetwork};
 use skep_cluster::model::{self, AssignedNetwork, NetworkEndpoint, NetworkKey, NetworkReport, NetworkService};
-use skep_common::keyed::{Keyed, KeyedSet};
+use skep_common::keyed_map::{Keyed, KeyedSet};
 use skep_net::{
     Balance, Endpoints, Error, HostPort, Net, NetworkDriver, NetworkId, NetworkSpec, NodeIntent, NumberedSeal,
     OverlayEndpoint, OverlayIntent, PublishedPort, Seal, SealedPeer, ServiceId, ServiceIntent, Services,
 };
 
-use super::{Assigned, Machine, Networks, listeners, of_net};
+use super::{Machine, Networks, listeners, of_net};
+use crate::convert::task_to_container::Assigned;
 use crate::error::chain_of;
 use crate::ports::net_protocol;
 

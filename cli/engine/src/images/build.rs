@@ -6,24 +6,22 @@
 //! a directory of its own, of which nothing is left once its image is here; what a killed build leaves, the next one removes.
 //! Layers stay for the next build.
 
-mod bases;
 mod cache;
+mod cancel;
 mod ignore_file;
 mod logins;
 mod steps;
 mod version;
-mod wanted;
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
-use serde::{Deserialize, Serialize};
+pub use skep_buildkit::BuildImage;
 use skep_common::files::{FileLock, make_directory};
-use skep_image::{CredentialFiles, Environment, ImageId, NoProgress, PullError, Reference, Registries, SavedImage};
+use skep_image::{Environment, ImageId, NoProgress, PullError, Reference, Registries, SavedImage};
 use skep_runtime::kernel::remove_with_mounts;
 use skep_runtime::{Roots, Runtime};
 
@@ -67,30 +65,6 @@ const OPTIONS: [&str; 23] = [
 /// Names without a registry are Docker Hub's, as everywhere in skep.
 const SHORT_NAMES: &str = "unqualified-search-registries = [\"docker.io\"]\nshort-name-mode = \"disabled\"\n";
 const CONFIGURATIONS: &str = "/etc/containers/registries.conf.d";
-
-/// What is built.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct BuildImage {
-    /// A directory, an address, or `-` for the standard input.
-    pub context: String,
-    /// Docker's flags with their values.
-    pub options: Vec<(String, String)>,
-    /// The names that the image gets.
-    pub tags: Vec<Reference>,
-    /// Whether the images that it stands on come from their registries, also where they are here.
-    pub pull: bool,
-    /// Whether every step is done again, also where nothing has changed.
-    pub no_cache: bool,
-    /// Whether what is new is one layer.
-    pub squash: bool,
-    /// Whether only errors are told.
-    pub quiet: bool,
-    /// Who to be at registries, as a file says it (containers-auth.json(5)), in place of the caller's own files.
-    pub logins: Option<String>,
-    /// `skep`, which makes the containers of the steps as an OCI runtime. Without it, buildah looks for another.
-    pub runtime: Option<PathBuf>,
-}
 
 /// Where the build reads and writes.
 #[derive(Debug)]
@@ -148,7 +122,7 @@ impl Engine {
         }
         place.logins = request.logins.as_deref().map(Logins::hold).transpose()?;
         if !request.pull {
-            bases(request).iter().try_for_each(|name| place.bring(runtime, name, request))?;
+            request.base_images().iter().try_for_each(|name| place.bring(runtime, name, request))?;
         }
         let id = place.build(request, streams)?;
         let archive = place.directory.join("image.tar");
@@ -161,39 +135,6 @@ impl Engine {
         }
         Ok(image.id)
     }
-}
-
-impl BuildImage {
-    /// Who a user is at the registries of the images that this stands on, and of its cache, as a file says it: needed where programs keep that for
-    /// him, as buildah does not ask them all.
-    ///
-    /// # Errors
-    /// A file of credentials cannot be read or understood.
-    pub fn logins_kept_elsewhere(&self, credentials: &CredentialFiles) -> Result<Option<String>> {
-        let images = bases(self);
-        let caches = self.values("cache-from").chain(self.values("cache-to"));
-        let images = images.iter().map(String::as_str).chain(caches).filter_map(|name| name.parse::<Reference>().ok());
-        Ok(credentials.written_out(&images.map(|image| image.domain().to_owned()).collect())?)
-    }
-
-    /// What was said with a flag.
-    pub(super) fn values(&self, option: &str) -> impl Iterator<Item = &str> {
-        self.options.iter().filter(move |(name, _)| name == option).map(|(_, value)| value.as_str())
-    }
-}
-
-/// The images that the Dockerfile names; none where it is not on this machine.
-fn bases(request: &BuildImage) -> BTreeSet<String> {
-    let context = Path::new(&request.context);
-    let mut places: Vec<PathBuf> =
-        request.values("file").flat_map(|file| [PathBuf::from(file), context.join(file)]).collect();
-    if places.is_empty() {
-        places.extend(["Containerfile", "Dockerfile"].map(|name| context.join(name)));
-    }
-    // A pipe can be read once, which is for buildah to do.
-    let text = places.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok());
-    let arguments: Vec<&str> = request.values("build-arg").collect();
-    text.map(|text| bases::named_in(&text, &arguments)).unwrap_or_default()
 }
 
 /// The directory of one build.
@@ -311,7 +252,7 @@ impl Place {
         }
         command.arg("--").arg(&request.context);
         command.stdin(streams.input).stdout(streams.output).stderr(streams.errors);
-        succeeded("build", wanted::run(&mut command, streams.wanted.as_ref()))?;
+        succeeded("build", cancel::run(&mut command, streams.wanted.as_ref()))?;
         fs::read_to_string(&id).map_err(Error::file("read", &id))
     }
 
@@ -395,7 +336,7 @@ mod tests {
         drop(writer);
         let file = format!("/dev/fd/{}", reader.as_raw_fd());
         let request = BuildImage { options: vec![("file".into(), file)], ..BuildImage::default() };
-        assert!(bases(&request).is_empty());
+        assert!(request.base_images().is_empty());
         let mut left = String::new();
         reader.read_to_string(&mut left).unwrap();
         assert_eq!(left, "FROM busybox");

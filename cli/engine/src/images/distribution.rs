@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
+use crate::client::Swarm;
 use crate::error::Result;
-use crate::swarm::Swarm;
 
 /// An image that services are pinned to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]

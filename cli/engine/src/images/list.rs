@@ -12,8 +12,8 @@ use crate::docker::image::Summary;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
+use crate::images::layer_usage::Layers;
 use crate::time::moment;
-use crate::usage::Layers;
 
 /// Which images are asked for.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

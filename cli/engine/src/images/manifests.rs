@@ -43,12 +43,6 @@ fn descriptor(runtime: &Runtime, id: &str) -> Option<docker::Descriptor> {
     Some(docker::Descriptor { media_type, digest: Some(digest.to_string()), size })
 }
 
-impl From<Platform> for docker::Platform {
-    fn from(Platform { os, architecture, variant }: Platform) -> Self {
-        Self { architecture, os, variant }
-    }
-}
-
 /// None for an image that runs, but of which too little is here to save it.
 pub(super) fn manifests(runtime: &Runtime, image: &Image) -> Vec<docker::Manifest> {
     let Ok(found) = manifest_of(runtime.images(), &image.id) else { return Vec::new() };

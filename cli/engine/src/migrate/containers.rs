@@ -8,7 +8,7 @@ use skep_runtime::config::TASK_LABEL;
 
 use super::inventory::There;
 use crate::containers::CreateContainer;
-use crate::containers::mounts::bind;
+use crate::convert::container::mounts::bind;
 use crate::docker::Named;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig, NetworkingConfig};

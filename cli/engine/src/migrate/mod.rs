@@ -10,7 +10,7 @@
 //! - **Nothing in docker is changed or stopped**: it is asked, and its files are read.
 //! - A plan is made anew each time, of what is there; nothing is kept of an earlier one.
 
-mod bring;
+mod apply;
 mod client;
 mod containers;
 mod inventory;

@@ -6,9 +6,9 @@ use skep_cluster::api::{Annotations, ListNetworksRequest, Network as SwarmNetwor
 use skep_common::names::natural_order;
 use skep_net::{NetworkDefinition, OverlayIntent};
 
-use super::shape;
 use crate::ErrorKind;
 use crate::blocking::aside;
+use crate::convert::network;
 use crate::docker::network::Network;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -93,8 +93,8 @@ impl Engine {
     /// This machine's networks, by name.
     pub(super) fn machine_networks(&self) -> Result<Vec<Entry>> {
         let entry = |definition: &NetworkDefinition| Entry {
-            network: shape::of_definition(definition),
-            created: shape::created(definition),
+            network: network::of_definition(definition),
+            created: network::created(definition),
         };
         let mut entries: Vec<Entry> = self.runtime()?.net().networks().list()?.iter().map(entry).collect();
         sort(&mut entries);
@@ -112,9 +112,10 @@ impl Engine {
         // What this machine has of one that is no overlay.
         entries.retain(|own| of_swarm.iter().all(|network| network.id != own.network.id));
         entries.extend(
-            of_swarm
-                .iter()
-                .map(|network| Entry { network: shape::listed(network), created: shape::created_in_swarm(network) }),
+            of_swarm.iter().map(|network| Entry {
+                network: network::listed(network),
+                created: network::created_in_swarm(network),
+            }),
         );
         sort(&mut entries);
         Ok((entries, missing))

@@ -8,7 +8,6 @@ use skep_cluster::model::{SPEC_BYTES_MAX, check_blob_references, constraints};
 use skep_common::{mount_point, names};
 
 use crate::error::{Error, Result};
-use crate::executor;
 
 /// Checks a service's specification; one without a name may still get one.
 ///
@@ -41,7 +40,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     if is_job && (spec.update.is_some() || spec.rollback.is_some()) {
         return Err(Error::bad_argument("update and rollback configuration is not supported for jobs"));
     }
-    executor::check(spec)?;
+    crate::convert::validate_task::check(spec)?;
     let endpoint = spec.endpoint.clone().unwrap_or_default();
     let is_ingress = |mode| mode == PublishMode::Ingress;
     if endpoint.mode() == EndpointMode::Dnsrr && endpoint.ports.iter().any(|port| is_ingress(port.publish_mode())) {

@@ -12,10 +12,11 @@ use skep_image::{PullError, PullOptions};
 use super::edit::Edit;
 use super::image::Pinning;
 use super::replace::replaced;
-use super::{check, previous, request, shape};
+use super::{check, previous};
+use crate::client::Swarm;
+use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
 use crate::error::Result;
-use crate::swarm::Swarm;
 
 /// A service as its user is told of it: as it is, and as it would be. The two are equal where nothing would change.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,14 +29,14 @@ impl Comparison {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
     pub(crate) fn new(told: &docker::ServiceSpec, asked: &docker::ServiceSpec) -> Result<Self> {
-        let present = request::spec(told)?;
+        let present = service_from_docker::spec(told)?;
         let wanted = replaced(&present, asked)?;
         check::check(&wanted)?;
         Ok(Self::of(&present, &wanted))
     }
 
     fn of(present: &api::ServiceSpec, wanted: &api::ServiceSpec) -> Self {
-        Self { before: shape::spec(Some(present)), after: shape::spec(Some(wanted)) }
+        Self { before: service_to_docker::spec(Some(present)), after: service_to_docker::spec(Some(wanted)) }
     }
 }
 
@@ -44,7 +45,7 @@ impl Comparison {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
 pub(crate) fn change(id: Option<&str>, wanted: &docker::ServiceSpec) -> Result<Change> {
-    let spec = request::spec(wanted)?;
+    let spec = service_from_docker::spec(wanted)?;
     check::check(&spec)?;
     let spec = Some(spec);
     Ok(match id {
@@ -142,7 +143,7 @@ impl Swarm {
         }
         for (id, spec) in wanted {
             // Newer than every task.
-            let (spec_version, changed) = (u64::MAX, Some(request::spec(spec)?));
+            let (spec_version, changed) = (u64::MAX, Some(service_from_docker::spec(spec)?));
             let service: model::Service =
                 api::Service { id: id.clone(), spec: changed, spec_version, ..api::Service::default() }.into();
             let own = by_service.remove(id.as_str()).unwrap_or_default();
@@ -153,7 +154,8 @@ impl Swarm {
             let others = own.into_iter().zip(&models).filter(|(_, task)| kept.iter().all(|it| it.id != task.id));
             let dirty = others.filter_map(|(told, task)| {
                 let place = (task.state() == TaskState::Running, task.place());
-                is_dirty(&service, task, nodes.get(&told.node_id)).then(|| (place, shape::task(told).name_in(name)))
+                is_dirty(&service, task, nodes.get(&told.node_id))
+                    .then(|| (place, service_to_docker::task(told).name_in(name)))
             });
             // What does not run goes first.
             let dirty: BTreeMap<_, _> = dirty.collect();
@@ -188,7 +190,7 @@ mod tests {
             "TaskTemplate": {"ContainerSpec": {"Image": "nginx", "Env": ["A=b"], "Devices": []}},
         });
         let asked: docker::ServiceSpec = serde_json::from_value(asked).unwrap();
-        let told = shape::spec(Some(&request::spec(&asked).unwrap()));
+        let told = service_to_docker::spec(Some(&service_from_docker::spec(&asked).unwrap()));
         let same = Comparison::new(&told, &asked).unwrap();
         assert_eq!(same.before, same.after);
         let mut other = asked;

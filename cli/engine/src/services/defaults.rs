@@ -1,17 +1,13 @@
 //! What holds where a service says nothing, for who asks to be told; and where it says what counts for nothing.
 
+use crate::convert::request_form::restart_policy;
 use skep_cluster::api::UpdateConfig;
 use skep_cluster::model::constraints::check_spread;
 use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
-use super::request::PARALLELISM_DEFAULT;
-use super::shape;
-use crate::docker::service::{RestartPolicy, ServiceSpec, Spread};
-
-/// The restart policy of a service that has none, without its delay.
-pub(super) fn restart_policy() -> RestartPolicy {
-    RestartPolicy { condition: Some("any".to_owned()), max_attempts: Some(0), ..RestartPolicy::default() }
-}
+use crate::convert::service_from_docker::PARALLELISM_DEFAULT;
+use crate::convert::service_to_docker;
+use crate::docker::service::{ServiceSpec, Spread};
 
 /// Fills in Docker's defaults, for `insertDefaults` of the API.
 pub fn insert_defaults(spec: &mut ServiceSpec) {
@@ -30,8 +26,8 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
     // Nothing of a job is replaced step by step.
     if !spec.mode.is_job() {
         let config = UpdateConfig { parallelism: PARALLELISM_DEFAULT, ..UpdateConfig::default() };
-        spec.update_config.get_or_insert_with(|| shape::update_config(&config));
-        spec.rollback_config.get_or_insert_with(|| shape::update_config(&config));
+        spec.update_config.get_or_insert_with(|| service_to_docker::update_config(&config));
+        spec.rollback_config.get_or_insert_with(|| service_to_docker::update_config(&config));
     }
 }
 

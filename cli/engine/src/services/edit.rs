@@ -14,14 +14,15 @@ use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_common::mount_point::same_place;
 use skep_common::names::capabilities;
 
-use super::words::Word;
-use super::{check, privileges, request};
-use crate::containers::config::security_option;
+use super::check;
+use crate::client::Swarm;
+use crate::convert::container::config::security_option;
+use crate::convert::enum_names::Word;
+use crate::convert::{privileges, service_from_docker};
 use crate::docker::create::DeviceMapping;
 use crate::docker::mount::Mount;
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
-use crate::swarm::Swarm;
 
 /// In the place of a capability: those that were named so far are forgotten.
 const RESET: &str = "CAP_RESET";
@@ -156,7 +157,7 @@ impl Edit {
     /// A port that is to go may be named by the number that the swarm has chosen for it, as lists show it.
     fn number_removed(&self, asked: &mut [PortConfig], given: &[PortConfig]) -> Result<()> {
         for removed in &self.ports.removed {
-            let removed = request::port(removed)?;
+            let removed = service_from_docker::port(removed)?;
             for (asked, given) in asked.iter_mut().zip(given) {
                 if means_port(asked, given) && means_port(&removed, given) {
                     asked.published_port = given.published_port;
@@ -172,7 +173,7 @@ impl Edit {
         editor.pairs("label", &mut spec.annotations.get_or_insert_default().labels, &self.labels);
         editor.ports(&mut spec.endpoint.get_or_insert_default().ports, &self.ports)?;
         self.task(spec.task.get_or_insert_default(), &mut editor)?;
-        let after = self.after.added.iter().map(request::dependency).collect::<Result<Vec<_>>>()?;
+        let after = self.after.added.iter().map(service_from_docker::dependency).collect::<Result<Vec<_>>>()?;
         editor.remove("dependency", &mut spec.after, &self.after.removed, |key, old| old.service == key);
         put(&mut spec.after, after, |old, new| old.service == new.service);
         if let Some(replicas) = self.replicas {
@@ -195,7 +196,7 @@ impl Edit {
         if self.set.schedule.is_some() && spec.schedule.is_none() {
             return Err(Error::bad_argument("a schedule can only be used with cron mode"));
         }
-        request::set(spec, &self.set)?;
+        service_from_docker::set(spec, &self.set)?;
         check::check(spec)?;
         Ok(editor.missing)
     }
@@ -206,8 +207,8 @@ impl Edit {
             bare(key) == bare(old)
         });
         add_missing(&mut placement.constraints, self.constraints.added.iter().cloned());
-        let (fewer, fewer_affinities) = request::preferences(&self.preferences.removed);
-        let (more, more_affinities) = request::preferences(&self.preferences.added);
+        let (fewer, fewer_affinities) = service_from_docker::preferences(&self.preferences.removed);
+        let (more, more_affinities) = service_from_docker::preferences(&self.preferences.added);
         editor.list("spread over", &mut placement.spread, &Change { removed: fewer, added: more });
         let services: Vec<String> = fewer_affinities.into_iter().map(|affinity| affinity.service).collect();
         editor.remove("affinity to", &mut placement.affinities, &services, |key, old| old.service == key);
@@ -217,7 +218,7 @@ impl Edit {
             resources.swap_bytes = None;
         }
         task.networks.retain(|attached| !self.networks.removed.contains(&attached.target));
-        let networks = self.networks.added.iter().map(request::network).collect();
+        let networks = self.networks.added.iter().map(service_from_docker::network).collect();
         put(&mut task.networks, networks, |old, new| old.target == new.target);
         if self.force {
             task.force_update += 1;
@@ -237,7 +238,7 @@ impl Edit {
             }
         }
         for (kind, count) in added {
-            reserved.generic.insert(super::generic::kind_of(Some(kind))?, *count);
+            reserved.generic.insert(crate::convert::generic_resources::kind_of(Some(kind))?, *count);
         }
         Ok(())
     }
@@ -252,17 +253,17 @@ impl Edit {
         editor.list("DNS option", &mut container.dns_options, &self.dns_options);
         editor.hosts(&mut container.hosts, &self.hosts);
         editor.pairs("sysctl", &mut container.sysctls, &self.sysctls);
-        let ulimits: Vec<_> = self.ulimits.added.iter().map(request::ulimit).collect();
+        let ulimits: Vec<_> = self.ulimits.added.iter().map(service_from_docker::ulimit).collect();
         editor.remove("ulimit", &mut container.ulimits, &self.ulimits.removed, |key, old| old.name == key);
         put(&mut container.ulimits, ulimits, |old, new| old.name == new.name);
         self.capabilities(container);
         self.privileges(container, editor)?;
-        let mounts = self.mounts.added.iter().map(request::mount).collect::<Result<Vec<_>>>()?;
+        let mounts = self.mounts.added.iter().map(service_from_docker::mount).collect::<Result<Vec<_>>>()?;
         check::mounts(&mounts)?;
         editor.remove("mount at", &mut container.mounts, &self.mounts.removed, |key, old| same_place(key, &old.target));
         put(&mut container.mounts, mounts, |old, new| same_place(&old.target, &new.target));
-        editor.files("secret called", &mut container.secrets, &self.secrets, request::secret)?;
-        editor.files("config called", &mut container.configs, &self.configs, request::config)
+        editor.files("secret called", &mut container.secrets, &self.secrets, service_from_docker::secret)?;
+        editor.files("config called", &mut container.configs, &self.configs, service_from_docker::config)
     }
 
     fn capabilities(&self, container: &mut ContainerSpec) {
@@ -283,7 +284,7 @@ impl Edit {
     }
 
     fn privileges(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
-        let devices = self.devices.added.iter().map(request::mapped).collect::<Result<Vec<_>>>()?;
+        let devices = self.devices.added.iter().map(service_from_docker::mapped).collect::<Result<Vec<_>>>()?;
         editor.remove("device at", &mut container.devices, &self.devices.removed, |key, old| old.target == key);
         put(&mut container.devices, devices, |old, new| old.target == new.target);
         if self.security_opt.added.is_empty() && self.security_opt.removed.is_empty() {
@@ -364,7 +365,8 @@ impl Editor {
         ports: &mut Vec<PortConfig>,
         change: &Change<docker::PortConfig, docker::PortConfig>,
     ) -> Result<()> {
-        let read = |ports: &[docker::PortConfig]| ports.iter().map(request::port).collect::<Result<Vec<_>>>();
+        let read =
+            |ports: &[docker::PortConfig]| ports.iter().map(service_from_docker::port).collect::<Result<Vec<_>>>();
         let removed = read(&change.removed)?;
         self.remove_by(ports, &removed, means_port, port_in_words);
         let which = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);

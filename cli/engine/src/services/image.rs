@@ -9,8 +9,8 @@ use skep_cluster::api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
 use skep_image::{ImageId, PullError, PullOptions, Reference, RegistryError, made_for, pin};
 
 use crate::blocking::aside;
+use crate::client::Swarm;
 use crate::error::{Error, Result, chain_of};
-use crate::swarm::Swarm;
 
 /// What is to be done about the image of a service that is made or changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -205,7 +205,9 @@ fn choices(images: &[(Reference, ImagePlaces)]) -> String {
 }
 
 fn everywhere(name: &str, place: &str) -> String {
-    format!("image {name} could not be accessed on a registry. All\nnodes get the one that is on {place}.\n")
+    format!(
+        "image {name} could not be accessed on a registry. Using the local\nimage; all nodes will copy it from {place}.\n"
+    )
 }
 
 /// In docker's words.

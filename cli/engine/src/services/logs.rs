@@ -9,8 +9,9 @@ use skep_cluster::api::{LogMessage, ServiceLogsRequest, ServiceLogsResponse};
 use skep_cluster::client::{Answers, Client};
 use skep_runtime::LogStream;
 
+use crate::client::{Swarm, unless_missing};
 use crate::error::Result;
-use crate::swarm::{Swarm, ask_again, unless_missing};
+use crate::reconnect::ask_again;
 use crate::time::timestamp;
 
 /// What is shorter and has no end of line is all that its program has said. A log cuts at 16 KiB, but not within a character.

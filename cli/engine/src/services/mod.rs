@@ -7,19 +7,17 @@ mod check;
 pub(crate) mod compare;
 mod defaults;
 pub mod edit;
-pub(crate) mod generic;
 pub mod image;
 pub mod logs;
-mod privileges;
+pub(crate) mod on_network;
 pub mod progress;
 mod replace;
-mod request;
-mod request_form;
-mod shape;
 pub mod tasks;
 pub mod tunnels;
-pub(crate) mod words;
 
+use crate::convert::RUNTIME;
+use crate::convert::service_from_docker;
+use crate::convert::service_to_docker;
 use std::collections::BTreeMap;
 
 use futures::StreamExt;
@@ -35,14 +33,14 @@ use skep_image::{PullError, PullOptions};
 use skep_runtime::made_up_name;
 
 use crate::ErrorKind;
+use crate::client::{Swarm, unless_missing};
+pub(crate) use crate::convert::service_from_docker::{log_driver, log_driver_over};
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::swarm::{Swarm, unless_missing};
 pub use defaults::{drop_unheeded, insert_defaults};
 use edit::Edit;
 use image::Pinning;
-pub(crate) use request::{log_driver, log_driver_over};
 pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
 /// How often a made-up name may be taken.
@@ -50,9 +48,6 @@ const NAMES_MAX: usize = 10;
 
 /// How often a change may meet somebody else's.
 const CHANGES_MAX: usize = 6;
-
-/// What tasks are, in docker's word: it has plugins, too.
-const RUNTIME: &str = "container";
 
 /// Which services are asked for.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -107,7 +102,23 @@ pub enum Step {
 /// # Errors
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
 pub fn check(request: &docker::ServiceSpec) -> Result<()> {
-    check::check(&request::spec(request)?)
+    ValidatedSpec::new(request).map(drop)
+}
+
+/// The spec of a new service that has passed the client's validation.
+#[derive(Debug, Clone)]
+pub struct ValidatedSpec(ServiceSpec);
+
+impl ValidatedSpec {
+    /// Converts and validates a request, without contacting a registry or a manager.
+    ///
+    /// # Errors
+    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
+    pub fn new(request: &docker::ServiceSpec) -> Result<Self> {
+        let spec = service_from_docker::spec(request)?;
+        check::check(&spec)?;
+        Ok(Self(spec))
+    }
 }
 
 /// What the managers have to know of a change, and cannot tell from the specification.
@@ -131,7 +142,7 @@ impl Swarm {
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        self.create_from_spec(request::spec(request)?, registries, pinning).await
+        self.create_validated_service(ValidatedSpec::new(request)?, registries, pinning).await
     }
 
     /// [`Self::create_service`] for the Engine API: accepts the settings that Docker ignores, with a warning, and records the form of
@@ -147,22 +158,25 @@ impl Swarm {
     ) -> Result<docker::CreateResponse> {
         let mut effective = request.clone();
         let ignored = drop_unheeded(&mut effective);
-        let mut spec = request::spec(&effective)?;
-        self.record_request_form(&mut spec, request).await?;
-        let mut created = self.create_from_spec(spec, registries, pinning).await?;
+        let mut spec = ValidatedSpec::new(&effective)?;
+        self.record_request_form(&mut spec.0, request).await?;
+        let mut created = self.create_validated_service(spec, registries, pinning).await?;
         if !ignored.is_empty() {
             created.warnings.get_or_insert_default().extend(ignored);
         }
         Ok(created)
     }
 
-    async fn create_from_spec(
+    /// [`Self::create_service`] for a caller that has validated the spec before it connected.
+    ///
+    /// # Errors
+    /// As [`Self::create_service`].
+    pub async fn create_validated_service(
         &self,
-        mut spec: ServiceSpec,
+        ValidatedSpec(mut spec): ValidatedSpec,
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        check::check(&spec)?;
         let warning = self.settle_image(spec.task.get_or_insert_default(), registries, pinning).await?;
         let unbalanced = self.unbalanced(&ServiceSpec::default(), &spec).await?;
         let warnings: Vec<String> = check::turned_round(&spec)
@@ -209,11 +223,12 @@ impl Swarm {
     /// [`ErrorKind::NotFound`].
     pub async fn service(&self, name: &str) -> Result<docker::Service> {
         let found = self.get_service(name).await?;
-        let mut service = shape::service(&found.service.unwrap_or_default(), None);
+        let mut service = service_to_docker::service(&found.service.unwrap_or_default(), None);
         if let Some(status) = &mut service.job_status {
-            status.runs = Some(found.runs.iter().map(shape::run).collect()).filter(|runs: &Vec<_>| !runs.is_empty());
+            status.runs =
+                Some(found.runs.iter().map(service_to_docker::run).collect()).filter(|runs: &Vec<_>| !runs.is_empty());
         }
-        let kept: Vec<_> = found.kept_ports.iter().map(shape::kept_port).collect();
+        let kept: Vec<_> = found.kept_ports.iter().map(service_to_docker::kept_port).collect();
         service.endpoint.kept_ports = Some(kept).filter(|kept| !kept.is_empty());
         Ok(service)
     }
@@ -237,8 +252,9 @@ impl Swarm {
         let listed = self.client().list_services(ListServicesRequest {}).await?;
         let counts = listed.counts.into_iter().map(Some).chain(std::iter::repeat(None));
         let all = listed.services.iter().zip(counts);
-        let mut services: Vec<docker::Service> =
-            all.map(|(service, counts)| shape::service(service, Some(counts.unwrap_or_default()))).collect();
+        let mut services: Vec<docker::Service> = all
+            .map(|(service, counts)| service_to_docker::service(service, Some(counts.unwrap_or_default())))
+            .collect();
         services.retain(|service| request.wants(service));
         services.sort_by(|a, b| natural_order(a.name(), b.name()));
         Ok(services)

@@ -17,10 +17,11 @@ use skep_cluster::model::{
 };
 use tokio::time::{Instant, Interval, interval};
 
-use super::words::Word;
 use crate::ErrorKind;
+use crate::client::Swarm;
+use crate::convert::enum_names::Word;
 use crate::error::{Error, Result};
-use crate::swarm::{Swarm, ask_again};
+use crate::reconnect::ask_again;
 use crate::time::{rfc3339, timestamp};
 
 /// How often the remaining seconds are told anew.

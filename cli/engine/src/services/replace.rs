@@ -7,10 +7,14 @@ use skep_cluster::api::{ServiceSpec, UpdateServiceRequest};
 use skep_image::PullOptions;
 
 use super::image::Pinning;
-use super::{Changed, check, keep_login, of_version, previous, request, shape};
+use super::{Changed, check, keep_login, of_version, previous};
+use crate::client::Swarm;
+use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
 use crate::error::Result;
-use crate::swarm::Swarm;
+
+/// The first schema version of the swarm's state that has `ServiceSpec.request_form`. Older managers reject the field.
+const REQUEST_FORM_LEVEL: u32 = 2;
 
 impl Swarm {
     /// Replaces a service's specification, if it is still the one that the caller has seen in `version`.
@@ -63,10 +67,10 @@ impl Swarm {
 
 /// What is asked for by somebody who has read what is there.
 pub(super) fn replaced(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Result<ServiceSpec> {
-    let told = shape::spec(Some(present));
+    let told = service_to_docker::spec(Some(present));
     let mut asked = asked.clone();
     keep_unknown(&mut asked, &told);
-    let mut spec = request::spec(&asked)?;
+    let mut spec = service_from_docker::spec(&asked)?;
     keep_stored(&mut spec, present, &told);
     Ok(spec)
 }
@@ -100,7 +104,9 @@ fn keep_unknown(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
     if let (Some(asked), Some(told)) = (&mut asked.endpoint_spec, &told.endpoint_spec) {
         // Clients leave out what is the default.
         let which = |port: &docker::PortConfig| {
-            request::port(port).ok().map(|it| (it.protocol, it.target_port, it.publish_mode, it.published_port))
+            service_from_docker::port(port)
+                .ok()
+                .map(|it| (it.protocol, it.target_port, it.publish_mode, it.published_port))
         };
         for port in asked.ports.iter_mut().flatten() {
             if let Some(told) = told.ports.iter().flatten().find(|told| which(told) == which(port)) {
@@ -161,7 +167,7 @@ fn keep_versions(asked: &mut Option<Vec<docker::FileReference>>, told: &Option<V
 
 /// Keeps how something is stored that is told as before.
 fn keep_stored(spec: &mut ServiceSpec, present: &ServiceSpec, told: &docker::ServiceSpec) {
-    let now = shape::spec(Some(spec));
+    let now = service_to_docker::spec(Some(spec));
     if now.update_config == told.update_config {
         spec.update = present.update;
     }
@@ -176,6 +182,21 @@ fn keep_stored(spec: &mut ServiceSpec, present: &ServiceSpec, told: &docker::Ser
         task.restart = before.restart;
     } else if let Some(limit) = before.restart.and_then(|policy| policy.delay_max_ns) {
         task.restart.get_or_insert_default().delay_max_ns.get_or_insert(limit);
+    }
+}
+
+impl Swarm {
+    /// Records in `spec` how `requested` was written, once every manager can store that.
+    pub(super) async fn record_request_form(
+        &self,
+        spec: &mut ServiceSpec,
+        requested: &docker::ServiceSpec,
+    ) -> Result<()> {
+        spec.request_form = crate::convert::request_form::encode(requested, spec);
+        if !spec.request_form.is_empty() && self.cluster().await?.level < REQUEST_FORM_LEVEL {
+            spec.request_form.clear();
+        }
+        Ok(())
     }
 }
 
@@ -216,7 +237,7 @@ mod tests {
                 "Balance": "source", "Ports": [{"TargetPort": 80, "PublishedPort": 8080, "HostIP": "10.0.0.1"}],
             },
         });
-        let mut spec = request::spec(&serde_json::from_value(asked).unwrap()).unwrap();
+        let mut spec = service_from_docker::spec(&serde_json::from_value(asked).unwrap()).unwrap();
         let task = spec.task.as_mut().unwrap();
         task.restart.as_mut().unwrap().delay_max_ns = Some(RESTART_DELAY_MAX_DEFAULT_NS);
         task.container.as_mut().unwrap().registry_login = "login".to_owned();
@@ -236,7 +257,7 @@ mod tests {
 
     /// What a client of docker's writes back, with a change.
     fn written_back(change: impl FnOnce(&mut Value)) -> ServiceSpec {
-        let mut told = serde_json::to_value(shape::spec(Some(&present()))).unwrap();
+        let mut told = serde_json::to_value(service_to_docker::spec(Some(&present()))).unwrap();
         forget(&mut told);
         change(&mut told);
         replaced(&present(), &serde_json::from_value(told).unwrap()).unwrap()
@@ -245,7 +266,7 @@ mod tests {
     #[test]
     fn what_is_written_back_as_it_was_read_changes_nothing() {
         let (same, present) = (written_back(|_| {}), present());
-        assert_eq!(shape::spec(Some(&same)), shape::spec(Some(&present)));
+        assert_eq!(service_to_docker::spec(Some(&same)), service_to_docker::spec(Some(&present)));
         let (task, before) = (same.task.unwrap(), present.task.unwrap());
         assert_eq!((task.container, task.restart, same.update), (before.container, before.restart, present.update));
     }

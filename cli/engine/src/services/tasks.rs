@@ -9,12 +9,14 @@ use skep_cluster::api::{
 };
 use skep_cluster::model::{self, is_dirty};
 
-use super::{ListServices, RUNTIME, shape};
+use super::ListServices;
+use crate::client::{Swarm, unless_missing};
+use crate::convert::RUNTIME;
+use crate::convert::service_to_docker;
 use crate::docker::task::Task;
 use crate::error::Result;
 use crate::filters::Filters;
 use crate::nodes::ListNodes;
-use crate::swarm::{Swarm, unless_missing};
 
 /// Which tasks are asked for; all of them by an empty request.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -86,7 +88,7 @@ impl Swarm {
     pub async fn task(&self, name: &str) -> Result<Task> {
         let found = self.client().get_task(GetTaskRequest { r#ref: name.to_owned() }).await;
         let found = found.map_err(|error| unless_missing(error, || format!("no such task: {name}")))?;
-        let mut task = shape::task(&found.task.unwrap_or_default());
+        let mut task = service_to_docker::task(&found.task.unwrap_or_default());
         self.name_networks(std::slice::from_mut(&mut task)).await?;
         Ok(task)
     }
@@ -156,7 +158,7 @@ impl Swarm {
         for attachment in tasks.iter_mut().flat_map(|task| task.networks_attachments.iter_mut().flatten()) {
             let id = attachment.network.get("ID").and_then(|id| id.as_str());
             if let Some(network) = networks.iter().find(|network| id == Some(network.id.as_str())) {
-                attachment.network = shape::attached_network(network);
+                attachment.network = service_to_docker::attached_network(network);
             }
         }
         Ok(())
@@ -200,7 +202,7 @@ impl Names {
         let remembered = task.service_annotations.as_ref().map(|annotations| &annotations.name);
         let service = self.services.get(&task.service_id).or(remembered).unwrap_or(&task.service_id);
         let node = self.nodes.get(&task.node_id).unwrap_or(&task.node_id);
-        ListedTask { task: shape::task(task), service: service.clone(), node: node.clone() }
+        ListedTask { task: service_to_docker::task(task), service: service.clone(), node: node.clone() }
     }
 }
 
@@ -277,7 +279,8 @@ mod tests {
     fn a_network_is_told_by_its_name_too() {
         let annotations = Some(api::Annotations { name: "app".to_owned(), ..api::Annotations::default() });
         let spec = Some(api::NetworkSpec { annotations, attachable: true, ..api::NetworkSpec::default() });
-        let told = shape::attached_network(&api::Network { id: "n1".to_owned(), spec, ..api::Network::default() });
+        let told =
+            service_to_docker::attached_network(&api::Network { id: "n1".to_owned(), spec, ..api::Network::default() });
         assert_eq!((told["ID"].as_str(), told["Spec"]["Name"].as_str()), (Some("n1"), Some("app")));
         assert_eq!((told["Spec"].get("Attachable").is_some(), told["Spec"].get("Ingress")), (true, None));
     }
@@ -293,7 +296,7 @@ mod tests {
     fn no_address_is_told_where_the_swarm_gives_none() {
         let told = |address: &str| {
             let networks = vec![api::NetworkAttachment { address: address.to_owned(), ..Default::default() }];
-            let shown = shape::task(&api::Task { networks, ..task(TaskState::Running) });
+            let shown = service_to_docker::task(&api::Task { networks, ..task(TaskState::Running) });
             shown.networks_attachments.unwrap().remove(0).addresses
         };
         assert_eq!(told("10.0.1.3/24").unwrap(), ["10.0.1.3/24"]);

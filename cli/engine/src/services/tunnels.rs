@@ -16,8 +16,8 @@ use skep_runtime::{ExecOptions, FarEnd, Session};
 
 use crate::ErrorKind;
 use crate::blocking::aside;
+use crate::client::Swarm;
 use crate::error::{Error, Result};
-use crate::swarm::Swarm;
 
 /// A session with a program in the container of a task.
 pub struct TaskSession {

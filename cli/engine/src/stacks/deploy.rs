@@ -7,15 +7,15 @@ use skep_image::PullOptions;
 use tokio::time::Instant;
 
 use super::DeployStack;
+use super::dry_run::changed_blob;
 use super::plan::{Action, Asked, Kind, Plan, Step};
 use super::state::State;
-use super::trial::changed_blob;
 use crate::ErrorKind;
 use crate::blobs::NewVersion;
+use crate::client::Swarm;
 use crate::docker::service::{Service, ServiceSpec};
 use crate::error::{Error, Result};
 use crate::services::image::Pinning;
-use crate::swarm::Swarm;
 
 /// How long the tasks of a stack that was removed may take to leave its networks.
 const REMOVAL_PATIENCE: Duration = Duration::from_secs(120);

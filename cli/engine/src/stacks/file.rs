@@ -6,8 +6,8 @@ use serde_json::value::{RawValue, to_raw_value};
 use skep_image::Digest;
 
 use super::Prepared;
+use super::desired::Wanted;
 use super::plan::Plan;
-use super::wanted::Wanted;
 use crate::blobs::BlobKind;
 use crate::docker::blob::BlobSpec;
 use crate::docker::network::CreateRequest;
@@ -125,9 +125,9 @@ impl Prepared {
 mod tests {
     use super::*;
     use crate::compose::fixture::project;
+    use crate::stacks::desired::wanted;
     use crate::stacks::plan::plan;
     use crate::stacks::state::State;
-    use crate::stacks::wanted::wanted;
 
     const FILE: &str = "services:\n  web:\n    image: nginx\n    ports: [\"80:80\"]\n    configs: [page]\n    secrets: [word]\n    \
                         environment: {A: \"\"}\n    deploy: {update_config: {max_failure_ratio: 0.1, delay: 3s}}\n\

@@ -14,31 +14,31 @@
 //! - **A plan has an index**, which is another one when the stack or the file has changed since.
 
 mod addresses;
-mod alone;
 mod deploy;
+mod desired;
 mod devices;
+mod dry_run;
 mod file;
 mod names;
 mod order;
 mod plan;
 mod privileges;
 mod remove;
+mod single_service;
 mod spec;
 mod state;
-mod trial;
-mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_image::PullOptions;
 
 use crate::blocking::aside;
+use crate::client::Swarm;
 use crate::compose::shared::refused;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::images::{PlatformChoice, PullPolicy};
 use crate::services::ListServices;
-use crate::swarm::Swarm;
 
 pub use self::deploy::{Deployed, Told};
 pub use self::plan::{Action, Change, Kind, Plan, Step};
@@ -93,7 +93,7 @@ pub struct DeployStack {
 pub struct Prepared {
     stack: String,
     prune: bool,
-    wanted: wanted::Wanted,
+    wanted: desired::Wanted,
 }
 
 impl Prepared {
@@ -159,7 +159,7 @@ impl Swarm {
         registries: &PullOptions,
     ) -> Result<Prepared> {
         check_name(&project.name)?;
-        let mut wanted = wanted::wanted(project)?;
+        let mut wanted = desired::wanted(project)?;
         let state = self.stack_state(&project.name).await?;
         // Before anybody waits for a registry.
         state.check_external(&wanted)?;

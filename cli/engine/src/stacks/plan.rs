@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use skep_image::Digest;
 
 use super::addresses::reserve;
+use super::desired::Wanted;
 use super::state::{State, belongs};
-use super::wanted::Wanted;
 use super::{order, privileges};
 use crate::blobs::{BlobKind, NewVersion};
-use crate::compose::kept;
+use crate::compose::drift;
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::network::CreateRequest;
 use crate::docker::service::{Service, ServiceSpec};
@@ -285,7 +285,7 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
     let remedy = format!("remove it with its stack by `skep stack rm {stack}`, or give it another name");
     for mut request in wanted.networks {
         match state.networks.get(&request.name).filter(|network| network.scope == "swarm") {
-            Some(present) => plan.warnings.extend(kept::network(&request, present, &remedy)),
+            Some(present) => plan.warnings.extend(drift::network(&request, present, &remedy)),
             None => {
                 reserve(&mut request, &wanted.services);
                 let name = request.name.clone();
@@ -438,7 +438,7 @@ mod tests {
     use super::*;
     use crate::compose::fixture::project;
     use crate::docker::network::Network;
-    use crate::stacks::wanted::wanted;
+    use crate::stacks::desired::wanted;
 
     fn planned(text: &str, state: &State, prune: bool) -> Plan {
         plan("app", wanted(&project(text)).unwrap(), state, prune).unwrap()

@@ -12,12 +12,12 @@ use super::plan::Kind;
 use super::state::belongs;
 use crate::ErrorKind;
 use crate::blobs::{BlobKind, ListBlobs};
+use crate::client::Swarm;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::networks::ListNetworks;
 use crate::services::ListServices;
 use crate::services::tasks::{ListTasks, ListedTask};
-use crate::swarm::Swarm;
 
 /// How often it is looked whether tasks have ended.
 const LOOK: Duration = Duration::from_millis(250);

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use skep_image::PullOptions;
 
-use super::wanted::Wanted;
+use super::desired::Wanted;
 use super::{IMAGE, NAMESPACE, ResolveImage};
 use crate::blobs::{BlobKind, ListBlobs};
+use crate::client::Swarm;
 use crate::docker::blob::Blob;
 use crate::docker::network::Network;
 use crate::docker::service::{Service, ServiceSpec};
@@ -15,7 +16,6 @@ use crate::error::{Error, Result};
 use crate::networks::ListNetworks;
 use crate::services::ListServices;
 use crate::services::compare::PinnedImage;
-use crate::swarm::Swarm;
 
 /// The swarm, as a stack sees it.
 #[derive(Debug, Default)]
@@ -214,7 +214,7 @@ pub(super) fn belongs(labels: Option<&BTreeMap<String, String>>, stack: &str) ->
 mod tests {
     use super::*;
     use crate::compose::fixture::project;
-    use crate::stacks::wanted::wanted;
+    use crate::stacks::desired::wanted;
 
     #[test]
     fn what_is_external_has_to_be_there() {

@@ -4,7 +4,7 @@
 //! Called by whoever serves people or programs, and by the executor. Each may be dropped at any time, and nothing of it
 //! stays behind: no thread, no descriptor. What only blocks for a moment runs on the runtime's blocking threads.
 
-mod ahead;
+mod early_attach;
 mod events;
 #[cfg(test)]
 mod fixture;
@@ -16,7 +16,7 @@ mod session;
 mod stats;
 mod wait;
 
-pub use ahead::Attachment;
+pub use self::early_attach::Attachment;
 pub use events::events;
 pub use keys::{DetachKeys, detach_keys};
 pub use logs::logs;

@@ -2,7 +2,7 @@
 
 use skep_runtime::{Ahead, Output, Runtime};
 
-use super::ahead::session;
+use super::early_attach::session;
 use crate::ErrorKind;
 use crate::blocking::aside;
 use crate::engine::Engine;

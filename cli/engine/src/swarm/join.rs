@@ -1,18 +1,19 @@
 //! Founding a swarm, joining one, leaving it. An agent is started where none runs.
 
+use crate::convert::enum_names::availability;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_cluster::api::{Annotations, ClusterSpec, InitRequest, JoinRequest, LeaveRequest, NodeAvailability, NodeRole};
-use skep_cluster::wire::address_towards;
+use skep_cluster::transport::address_towards;
 
 use super::addresses::{self, InterfaceAddress};
 use super::start::{Agent, AgentProgram};
-use super::{PlacementStrategy, Role, SwarmChange, root, settings};
+use super::{PlacementStrategy, SwarmChange, root, settings};
 use crate::ErrorKind;
+use crate::client::Role;
 use crate::docker::{refuse_all, swarm as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::services::words::Word;
 
 const ALREADY: &str = "This node is already part of a swarm. Use \"skep swarm leave\" to leave this swarm and join \
                        another one.";
@@ -47,16 +48,6 @@ pub(super) struct Addresses {
     pub(super) listen: SocketAddr,
     pub(super) advertise: SocketAddr,
     pub(super) data_path: String,
-}
-
-/// `active`, `pause` or `drain`.
-///
-/// # Errors
-/// [`ErrorKind::BadArgument`].
-pub(crate) fn availability(text: &str) -> Result<NodeAvailability> {
-    NodeAvailability::of_word(&text.to_ascii_lowercase()).ok_or_else(|| {
-        Error::bad_argument(format!("invalid availability {text:?}, only active, pause, and drain are supported"))
-    })
 }
 
 /// As [`availability`]; a request that does not say wants tasks.

@@ -5,9 +5,10 @@ use std::time::Duration;
 use skep_cluster::api::{Cluster, GetUnlockKeyRequest, InfoRequest, LocalState, UnlockRequest};
 use tokio::time::Instant;
 
+use super::Renewed;
 use super::start::{Agent, AgentProgram};
-use super::{Renewed, Swarm};
 use crate::ErrorKind;
+use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
@@ -59,7 +60,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn own_unlock_key(&self) -> Result<Option<String>> {
-        let key = self.client.get_unlock_key(GetUnlockKeyRequest {}).await?.unlock_key;
+        let key = self.client().get_unlock_key(GetUnlockKeyRequest {}).await?.unlock_key;
         Ok((!key.is_empty()).then_some(key))
     }
 
@@ -78,7 +79,7 @@ impl Swarm {
     /// Returns when this node's own keys are sealed as the swarm wants it: whoever stops it next finds it so.
     pub(super) async fn follow_lock(&self, wanted: &Cluster) -> Result<()> {
         let deadline = Instant::now() + PATIENCE;
-        while self.client.info(InfoRequest {}).await?.unlock_version < wanted.unlock_version {
+        while self.client().info(InfoRequest {}).await?.unlock_version < wanted.unlock_version {
             if Instant::now() > deadline {
                 let words = "the swarm is updated, but this node's keys are not sealed anew yet: see the agent's log";
                 return Err(Error::new(ErrorKind::Timeout, words));

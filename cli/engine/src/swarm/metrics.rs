@@ -25,7 +25,7 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use skep_cluster::executor::Duplex;
-use skep_cluster::measures::Measures;
+use skep_cluster::metrics::Measures;
 use skep_cluster::node::Vitals;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;

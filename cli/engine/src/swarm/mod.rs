@@ -3,7 +3,6 @@
 //! Services are in [`crate::services`], nodes in [`crate::nodes`].
 
 pub mod addresses;
-mod again;
 mod join;
 mod lock;
 mod log;
@@ -19,58 +18,25 @@ pub mod tokens;
 pub mod upgrade;
 pub mod usage;
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+pub use crate::client::Role;
+pub use crate::client::Swarm;
 
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{
-    self, Cluster, ClusterSpec, GetClusterRequest, InfoRequest, ListNetworksRequest, RotateRoot, UpdateClusterRequest,
+    self, Cluster, ClusterSpec, InfoRequest, ListNetworksRequest, RotateRoot, UpdateClusterRequest,
 };
-use skep_cluster::client::Client;
 
-use crate::ErrorKind;
 use crate::docker::info::SwarmInfo;
 use crate::docker::mount::Driver;
 use crate::docker::network::Network;
 use crate::docker::swarm::ExternalCa;
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-pub(crate) use again::ask_again;
 pub use join::Founded;
-pub(crate) use join::availability;
 pub use start::AgentProgram;
 
 /// The shortest life a node's certificate may have, nanoseconds.
 const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;
-
-/// A connection to the swarm.
-#[derive(Debug, Clone)]
-pub struct Swarm {
-    client: Client,
-    /// The node through which it is asked.
-    engine: Engine,
-    silent_registries: Arc<Mutex<BTreeSet<String>>>,
-}
-
-/// The same error, but for what is not there, which has words of its own.
-pub(crate) fn unless_missing(error: skep_cluster::Error, missing: impl FnOnce() -> String) -> Error {
-    match error.kind() {
-        ErrorKind::NotFound => Error::not_found(missing()),
-        _ => error.into(),
-    }
-}
-
-impl Engine {
-    /// The swarm that this node is in.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Forbidden`] for callers who are not root, [`ErrorKind::NotInSwarm`], and
-    /// [`ErrorKind::Unavailable`] where the agent does not run.
-    pub async fn swarm(&self) -> Result<Swarm> {
-        Ok(Swarm { client: self.agent().await?, engine: self.clone(), silent_registries: Arc::default() })
-    }
-}
 
 /// The part of a swarm's specification that an update changes; `None` leaves it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -140,38 +106,6 @@ enum Renewed {
     Root(RotateRoot),
 }
 
-/// What a node is in its swarm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// It runs tasks.
-    Worker,
-    /// It keeps the swarm's state, too.
-    Manager,
-}
-
-impl Role {
-    /// Docker's word.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Worker => "worker",
-            Self::Manager => "manager",
-        }
-    }
-
-    /// The role of a word.
-    ///
-    /// # Errors
-    /// [`ErrorKind::BadArgument`] for a word that is none.
-    pub fn of_word(word: &str) -> Result<Self> {
-        match word {
-            "worker" => Ok(Self::Worker),
-            "manager" => Ok(Self::Manager),
-            _ => Err(Error::bad_argument(format!("unknown role {word}"))),
-        }
-    }
-}
-
 /// What a new node needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HowToJoin {
@@ -182,33 +116,12 @@ pub struct HowToJoin {
 }
 
 impl Swarm {
-    pub(crate) fn engine(&self) -> &Engine {
-        &self.engine
-    }
-
-    /// Those that have not said in time whether they take a password: a stack waits for each once, not for each service.
-    pub(crate) fn silent_registries(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.silent_registries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn client(&self) -> &Client {
-        &self.client
-    }
-
     /// This node's part in the swarm.
     ///
     /// # Errors
     /// The agent cannot be asked.
     pub async fn info(&self) -> Result<SwarmInfo> {
-        Ok(crate::info::of_agent(&self.client.info(InfoRequest {}).await?))
-    }
-
-    /// The swarm itself.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotAManager`].
-    pub(crate) async fn cluster(&self) -> Result<Cluster> {
-        Ok(self.client.get_cluster(GetClusterRequest {}).await?.cluster.unwrap_or_default())
+        Ok(crate::info::of_agent(&self.client().info(InfoRequest {}).await?))
     }
 
     /// The swarm's networks.
@@ -216,8 +129,8 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn networks(&self) -> Result<Vec<Network>> {
-        let answer = self.client.list_networks(ListNetworksRequest {}).await?;
-        Ok(answer.networks.iter().map(crate::networks::of_swarm).collect())
+        let answer = self.client().list_networks(ListNetworksRequest {}).await?;
+        Ok(answer.networks.iter().map(crate::convert::network::listed).collect())
     }
 
     /// Changes the swarm's specification; returns the unlock key if there is one only now.
@@ -272,7 +185,7 @@ impl Swarm {
 
     /// `HOST:PORT` of this manager.
     async fn own_address(&self) -> Result<String> {
-        let info = self.client.info(InfoRequest {}).await?;
+        let info = self.client().info(InfoRequest {}).await?;
         let own = info.managers.iter().find(|manager| manager.node_id == info.node_id).or(info.managers.first());
         Ok(own.map(|manager| manager.addr.clone()).unwrap_or_default())
     }
@@ -286,7 +199,7 @@ impl Swarm {
             rotate_unlock_key: renewed == Renewed::UnlockKey,
             rotate_root: if let Renewed::Root(next) = renewed { Some(next) } else { None },
         };
-        Ok(self.client.update_cluster(request).await?.cluster.unwrap_or_default())
+        Ok(self.client().update_cluster(request).await?.cluster.unwrap_or_default())
     }
 }
 

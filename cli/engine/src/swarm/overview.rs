@@ -12,9 +12,9 @@ use skep_cluster::api::{
     WatchSwarmResponse, service_spec,
 };
 
-use super::Swarm;
+use crate::client::Swarm;
+use crate::convert::enum_names::Word;
 use crate::error::{Error, Result};
-use crate::services::words::Word;
 use crate::stacks::NAMESPACE;
 
 /// What there is, or what is another now.

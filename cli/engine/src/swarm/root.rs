@@ -1,25 +1,21 @@
 //! The swarm's root certificate: looked at, and replaced while the swarm works.
 
+use crate::convert::ca::CFSSL;
+use crate::convert::ca::tls_info;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_cluster::api::{
-    self, ExternalCaProtocol, ListNodesRequest, Node, NodeAuthority, NodeState, RootCa, RotateRoot,
-};
-use skep_cluster::ca::name_and_key;
+use skep_cluster::api::{self, ExternalCaProtocol, ListNodesRequest, Node, NodeState, RootCa, RotateRoot};
 use skep_image::Digest;
 use tokio::time::Instant;
 
-use super::{Renewed, Swarm, check_certificate_expiry};
+use super::{Renewed, check_certificate_expiry};
 use crate::ErrorKind;
+use crate::client::Swarm;
 use crate::docker::node::{self as docker, TlsInfo};
 use crate::docker::swarm::ExternalCa;
 use crate::error::{Error, Result};
 
-/// The protocol's name.
-const CFSSL: &str = "cfssl";
 /// How often the managers are asked how far a rotation is.
 const TICK: Duration = Duration::from_millis(200);
 /// How long they may give no answer, as while another one begins to lead.
@@ -56,18 +52,6 @@ pub(super) fn authorities(given: &[ExternalCa], root: Option<&str>) -> Result<Ve
         })
     };
     given.iter().map(authority).collect()
-}
-
-/// As docker tells them.
-pub(crate) fn told(authority: &api::ExternalCa) -> ExternalCa {
-    ExternalCa {
-        protocol: match authority.protocol() {
-            ExternalCaProtocol::Cfssl => CFSSL.to_owned(),
-        },
-        url: authority.url.clone(),
-        options: authority.options.clone(),
-        ca_cert: String::from_utf8_lossy(&authority.ca_cert).into_owned(),
-    }
 }
 
 /// How far the swarm has gone over to another root certificate.
@@ -125,24 +109,6 @@ fn is_away(node: &Node) -> bool {
 fn name(node: &Node) -> String {
     let hostname = node.description.as_ref().map(|description| description.hostname.clone());
     hostname.filter(|name| !name.is_empty()).unwrap_or_else(|| node.id.clone())
-}
-
-/// What docker tells of a node that stands so towards the swarm's authority. A root that is no longer the swarm's is named
-/// by its digest.
-pub(crate) fn tls_info(root: &RootCa, standing: &NodeAuthority) -> TlsInfo {
-    let known = |digest: &str| [Some(root), root.next()].into_iter().flatten().find(|root| root.cert_digest == digest);
-    let trusted = standing.trusted.iter().map(|digest| match known(digest) {
-        Some(root) => String::from_utf8_lossy(&root.cert_pem).into_owned(),
-        None => format!("# {digest}\n"),
-    });
-    let signer = known(&standing.signer).and_then(|signer| name_and_key(&signer.cert_pem));
-    let (subject, key) = signer.unzip();
-    let base64 = |der: Option<Vec<u8>>| der.map(|der| STANDARD.encode(der));
-    TlsInfo {
-        trust_root: Some(trusted.collect()),
-        cert_issuer_subject: base64(subject),
-        cert_issuer_public_key: base64(key),
-    }
 }
 
 /// Docker's word for how a node stands towards the swarm's authority.
@@ -227,13 +193,14 @@ impl Swarm {
 
     async fn rotation(&self) -> Result<Rotation> {
         let root = self.root().await?;
-        let nodes = self.client.list_nodes(ListNodesRequest {}).await?.nodes;
+        let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         Ok(Rotation::of(&root, &nodes))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster::api::NodeAuthority;
     use skep_cluster::api::{NodeStatus, RootRotation};
 
     use super::*;

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_cluster::measures::Measures;
+use skep_cluster::env::Surroundings;
+use skep_cluster::metrics::Measures;
 use skep_cluster::node::{self, NodeConfig, Vitals};
-use skep_cluster::surroundings::Surroundings;
 use skep_cluster::timing::Timing;
 use skep_runtime::Runtime;
 

@@ -6,17 +6,18 @@ use skep_cluster::api::{
     self, Cluster, ClusterSpec, LogDriver, RotateRoot, ServiceSpec, TaskSpec, UpdateClusterRequest,
 };
 
-use super::{PlacementStrategy, Swarm, check_certificate_expiry, root};
+use super::{PlacementStrategy, check_certificate_expiry, root};
 use crate::ErrorKind;
+use crate::client::Swarm;
 use crate::docker::info::SwarmInfo;
 use crate::docker::mount::Driver;
 use crate::docker::refuse_all;
 use crate::docker::service::Version;
-use crate::docker::swarm::{self as docker, ClusterInfo};
+use crate::docker::swarm::{self as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::services;
 use crate::time::{rfc3339, timestamp};
-use crate::{executor, services};
 
 /// How long whoever asks for more than the settings waits for them.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -129,7 +130,7 @@ pub(super) fn log_driver(asked: Option<&Driver>) -> Result<Option<LogDriver>> {
     };
     let Some(driver) = asked.filter(is_said).map(services::log_driver) else { return Ok(None) };
     let task = TaskSpec { log_driver: Some(driver.clone()), ..TaskSpec::default() };
-    executor::check(&ServiceSpec { task: Some(task), ..ServiceSpec::default() })?;
+    crate::convert::validate_task::check(&ServiceSpec { task: Some(task), ..ServiceSpec::default() })?;
     Ok(Some(driver))
 }
 
@@ -183,7 +184,7 @@ fn shape(cluster: Cluster) -> docker::Swarm {
         created_at: rfc3339(timestamp(meta.created_at_ns)),
         updated_at: rfc3339(timestamp(meta.updated_at_ns)),
         spec: told(cluster.spec.unwrap_or_default()),
-        tls_info: Some(root::tls_info(&root, &root.wanted())),
+        tls_info: Some(crate::convert::ca::tls_info(&root, &root.wanted())),
         root_rotation_in_progress: root.next().is_some(),
         default_addr_pool: Some(cluster.default_address_pool),
         subnet_size: cluster.subnet_size,
@@ -195,7 +196,7 @@ fn shape(cluster: Cluster) -> docker::Swarm {
 fn told(spec: ClusterSpec) -> docker::SwarmSpec {
     let is_packed = spec.placement_strategy() == api::PlacementStrategy::Binpack;
     let annotations = spec.annotations.unwrap_or_default();
-    let authorities: Vec<_> = spec.external_cas.iter().map(root::told).collect();
+    let authorities: Vec<_> = spec.external_cas.iter().map(crate::convert::ca::told).collect();
     docker::SwarmSpec {
         name: Some(annotations.name),
         labels: Some(annotations.labels),
@@ -226,22 +227,6 @@ fn told(spec: ClusterSpec) -> docker::SwarmSpec {
 }
 
 /// What everybody may know of it.
-impl From<docker::Swarm> for ClusterInfo {
-    fn from(swarm: docker::Swarm) -> Self {
-        Self {
-            id: swarm.id,
-            version: Some(swarm.version),
-            created_at: Some(swarm.created_at),
-            updated_at: Some(swarm.updated_at),
-            spec: Some(swarm.spec),
-            tls_info: swarm.tls_info,
-            root_rotation_in_progress: Some(swarm.root_rotation_in_progress),
-            default_addr_pool: swarm.default_addr_pool,
-            subnet_size: Some(swarm.subnet_size),
-            data_path_port: Some(swarm.data_path_port),
-        }
-    }
-}
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -10,10 +10,11 @@ use skep_cluster::client::Client;
 use skep_cluster::{backup, node};
 use skep_common::files::{self, Durability, FileLock};
 
+use super::addresses;
 use super::join::{Founded, given, own_addresses};
 use super::start::{Agent, AgentProgram};
-use super::{Swarm, addresses};
 use crate::ErrorKind;
+use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
@@ -90,7 +91,7 @@ impl Swarm {
             let words = format!("{} is there, and is no key of a saved state: name another file", key_path.display());
             return Err(Error::bad_argument(words));
         }
-        let parts = self.client.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
+        let parts = self.client().save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
         let parts: Vec<_> = parts.map_ok(|part| part.data).try_collect().await?;
         let content = parts.concat();
         let description = backup::describe(&content, Some(&key))?;

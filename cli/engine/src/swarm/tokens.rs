@@ -2,7 +2,8 @@
 
 use skep_cluster::api::{CreateJoinTokenRequest, LimitedToken, NodeRole, RemoveJoinTokenRequest};
 
-use super::{HowToJoin, Role, Swarm};
+use super::HowToJoin;
+use crate::client::{Role, Swarm};
 use crate::error::Result;
 use crate::time::{rfc3339, timestamp};
 
@@ -50,7 +51,7 @@ impl Swarm {
     pub async fn how_to_join_once(&self, role: Role, limits: TokenLimits) -> Result<HowToJoin> {
         let role = if role == Role::Manager { NodeRole::Manager } else { NodeRole::Worker };
         let request = CreateJoinTokenRequest { role: role.into(), expires_ns: limits.expires_ns, uses: limits.uses };
-        let made = self.client.create_join_token(request).await?.token.unwrap_or_default();
+        let made = self.client().create_join_token(request).await?.token.unwrap_or_default();
         Ok(HowToJoin { token: made.token, address: self.own_address().await? })
     }
 
@@ -67,7 +68,7 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] where several begin so, [`crate::ErrorKind::NotAManager`].
     pub async fn remove_limited_token(&self, id: &str) -> Result<()> {
-        self.client.remove_join_token(RemoveJoinTokenRequest { id: id.to_owned() }).await?;
+        self.client().remove_join_token(RemoveJoinTokenRequest { id: id.to_owned() }).await?;
         Ok(())
     }
 }

@@ -11,8 +11,8 @@ use futures::stream::{self, StreamExt};
 use skep_cluster::api::{BinaryStatus, QuorumRequest};
 use tokio::time::{sleep, timeout};
 
-use super::Swarm;
 use crate::ErrorKind;
+use crate::client::Swarm;
 use crate::docker::node::Node;
 use crate::error::{Error, Result};
 use crate::nodes::ListNodes;
@@ -114,13 +114,13 @@ impl Swarm {
         let (Action::Install(binary) | Action::Restart(binary)) = &step.action else { return Ok(()) };
         let late = |what: &str| Error::new(ErrorKind::Timeout, format!("{what} within {} s", limit.as_secs()));
         if matches!(step.action, Action::Install(_)) {
-            let sending = self.client.install_binary(&step.node_id, &binary.sha256, binary.content.clone());
+            let sending = self.client().install_binary(&step.node_id, &binary.sha256, binary.content.clone());
             timeout(limit, sending).await.map_err(|_| late("the binary was not transferred"))??;
         }
         if step.rank != Rank::Worker {
             self.require_quorum_without(&step.node_id).await?;
         }
-        match timeout(limit, self.client.restart_agent(&step.node_id)).await.map_err(|_| late("it did not answer"))? {
+        match timeout(limit, self.client().restart_agent(&step.node_id)).await.map_err(|_| late("it did not answer"))? {
             // The agent may stop before its answer is out.
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
             _ => {}
@@ -137,7 +137,7 @@ impl Swarm {
     }
 
     async fn binary_status(&self, node_id: &str) -> Result<Option<BinaryStatus>> {
-        let status = timeout(STATUS_TIMEOUT, self.client.binary_status(node_id)).await;
+        let status = timeout(STATUS_TIMEOUT, self.client().binary_status(node_id)).await;
         Ok(status.map_err(|_| Error::new(ErrorKind::Timeout, "no answer in time"))??)
     }
 
@@ -153,7 +153,7 @@ impl Swarm {
 
     /// One or two managers have no quorum during any restart. With more, it is avoidable.
     async fn require_quorum_without(&self, node_id: &str) -> Result<()> {
-        let managers = self.client.quorum(QuorumRequest {}).await?.managers;
+        let managers = self.client().quorum(QuorumRequest {}).await?.managers;
         let others = managers.iter().filter(|manager| manager.node_id != node_id);
         let (answering, silent): (Vec<_>, Vec<_>) = others.partition(|manager| manager.silence.is_empty());
         if silent.is_empty() || answering.len() * 2 > managers.len() {

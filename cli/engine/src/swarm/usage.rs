@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use skep_cluster::api::{UsageScope, UsageSum, WatchUsageRequest, WatchUsageResponse};
 use skep_cluster::client::{Answers, Client};
 
-use super::{Swarm, ask_again};
+use crate::client::Swarm;
 use crate::error::Result;
+use crate::reconnect::ask_again;
 
 /// Whose tasks are added up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

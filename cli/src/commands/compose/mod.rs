@@ -1,8 +1,8 @@
 //! `skep compose …`: a project on this machine.
 
 mod images;
+mod list;
 mod logs;
-mod look;
 pub(crate) mod project;
 mod run;
 mod up;
@@ -42,12 +42,12 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
         Command::Version(args) => super::version::of_compose(&args),
         Command::Down(args) => down(node, flags, &args),
         Command::Exec(args) => run::exec(node, &project::of_flags(flags, &[], false)?, args),
-        Command::Images(args) => look::images(node, flags, &args),
+        Command::Images(args) => list::images(node, flags, &args),
         Command::Kill(args) => kill(node, flags, &args),
         Command::Logs(args) => logs::run(node, &project::of_flags(flags, &args.services, false)?, &args),
-        Command::Ls(args) => look::projects(node, &args),
-        Command::Port(args) => look::port(node, flags, &args),
-        Command::Ps(args) => look::ps(node, flags, &args),
+        Command::Ls(args) => list::projects(node, &args),
+        Command::Port(args) => list::port(node, flags, &args),
+        Command::Ps(args) => list::ps(node, flags, &args),
         Command::Pull(args) => images::pull(node, &project::of_flags(flags, &args.services, false)?, &args),
         Command::Push(args) => push(node, flags, &args),
         Command::Restart(args) => stop(node, flags, &args, true),
@@ -58,7 +58,7 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
         }
         Command::Start(args) => start(node, flags, &args.services),
         Command::Stop(args) => stop(node, flags, &args, false),
-        Command::Top(args) => look::top(node, flags, &args.services),
+        Command::Top(args) => list::top(node, flags, &args.services),
         Command::Up(args) => up::run(node, &project::of_flags(flags, &args.create.services, false)?, &args),
     }
 }

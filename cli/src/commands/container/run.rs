@@ -5,16 +5,16 @@ use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
 use skep_engine::containers::leases::Lease;
-use skep_engine::containers::{Begun, CreateContainer, RemoveContainer};
+use skep_engine::containers::{CreateContainer, NewContainer};
 use skep_engine::images::{PlatformChoice, PullPolicy};
 use skep_image::Reference;
-use skep_runtime::{Attach, Runtime};
+use skep_runtime::Attach;
 
 use super::lifecycle::warn;
 use super::request;
 use crate::args::container::{ContainerFlags, Create, Run};
 use crate::commands::image::pull;
-use crate::context::{self, Node};
+use crate::context::Node;
 use crate::failure::{self, Failure};
 use crate::format::output;
 use crate::terminal::{self, End, Forward, Signals};
@@ -30,9 +30,9 @@ pub(crate) fn run(node: &Node, args: Run) -> Result<i32> {
         return Err(Failure { message: "the input device is not a TTY".to_owned(), code: 1 }.into());
     }
     let streams = streams(&args.create, detach);
-    let result = made(node, &args.create, &args.words, streams, true).and_then(|made| match detach {
-        true => in_background(node, &made),
-        false => in_foreground(node, &made, &args, streams),
+    let result = create_from_flags(node, &args.create, &args.words, streams, true).and_then(|container| match detach {
+        true => in_background(&container),
+        false => in_foreground(&container, &args, streams),
     });
     result.map_err(|error| failure::of_run("run", &error))
 }
@@ -40,9 +40,9 @@ pub(crate) fn run(node: &Node, args: Run) -> Result<i32> {
 /// `create`
 pub(crate) fn create(node: &Node, args: Create) -> Result<i32> {
     let streams = streams(&args.create, false);
-    let made =
-        made(node, &args.create, &args.words, streams, false).map_err(|error| failure::of_run("create", &error))?;
-    output::line(&made.id)?;
+    let container = create_from_flags(node, &args.create, &args.words, streams, false)
+        .map_err(|error| failure::of_run("create", &error))?;
+    output::line(&container.id)?;
     Ok(0)
 }
 
@@ -58,20 +58,19 @@ fn streams(flags: &ContainerFlags, detach: bool) -> Attach {
     }
 }
 
-/// A container that was made.
-struct Made {
-    runtime: Runtime,
-    id: String,
-    /// What the swarm lent it.
-    leases: Vec<Lease>,
-}
-
-/// The container, made, with its image pulled if it has to be; for who `starts` it next, or does not.
-fn made(node: &Node, flags: &ContainerFlags, words: &[String], streams: Attach, starts: bool) -> Result<Made> {
+/// Creates the container, pulling its image if needed. `starts` says whether it is started next.
+fn create_from_flags(
+    node: &Node,
+    flags: &ContainerFlags,
+    words: &[String],
+    streams: Attach,
+    starts: bool,
+) -> Result<NewContainer> {
     flags.content_trust.warn();
     flags.kernel_memory.warn();
     let policy = PullPolicy::read(&flags.pull)?;
-    let (engine, runtime) = (node.engine(), node.runtime()?);
+    node.runtime()?;
+    let engine = node.engine();
     let size = flags.tty.then(terminal::size).flatten();
     let request = CreateContainer { starts, ..request::from_flags(flags, words, streams, size)? };
     engine.check_container(&request)?;
@@ -81,18 +80,14 @@ fn made(node: &Node, flags: &ContainerFlags, words: &[String], streams: Attach, 
         bail!("container ID file found, make sure the other container isn't running or delete {path}");
     }
     have_image(node, flags, policy, &request)?;
-    let created = match engine.begin_container(&request)? {
-        Begun::Made(created) => created,
-        Begun::OnOverlays(unfinished) => context::block_on(async { Ok(engine.finish_container(*unfinished).await?) })?,
-    };
+    let created = engine.create_container_blocking(&request)?;
     warn(&created.warnings);
-    let leases = engine.leases(&created.id)?;
     if let Some(path) = &flags.cidfile {
         let mut file = std::fs::File::create_new(path)
             .with_context(|| format!("failed to create the container ID file {path}"))?;
         file.write_all(created.id.as_bytes()).with_context(|| format!("failed to write the container ID to {path}"))?;
     }
-    Ok(Made { runtime, id: created.id, leases })
+    Ok(created)
 }
 
 /// Sees to it that the image is here.
@@ -109,37 +104,23 @@ fn have_image(node: &Node, flags: &ContainerFlags, policy: PullPolicy, request: 
     pull::for_container(node, image, &platform, flags.quiet)
 }
 
-fn in_background(node: &Node, made: &Made) -> Result<i32> {
-    match made.runtime.start(&made.id) {
-        Ok(warnings) => warn(&warnings),
-        Err(error) => {
-            // As docker: the container stays (unless --rm) and says why it did not start.
-            forget_if_transient(node, made);
-            output::line(&made.id)?;
-            return Err(error.into());
-        }
-    }
-    output::line(&made.id)?;
+fn in_background(container: &NewContainer) -> Result<i32> {
+    let started = container.start().map(|warnings| warn(&warnings));
+    // Docker prints the ID of a container that fails to start, too.
+    output::line(&container.id)?;
+    started?;
     Ok(0)
 }
 
-fn in_foreground(node: &Node, made: &Made, args: &Run, streams: Attach) -> Result<i32> {
+fn in_foreground(container: &NewContainer, args: &Run, streams: Attach) -> Result<i32> {
     let signals = Signals::hold()?;
-    let session = match made.runtime.start_attached(&made.id, streams) {
-        Ok(session) => session,
-        Err(error) => {
-            forget_if_transient(node, made);
-            return Err(error.into());
-        }
-    };
+    let session = container.start_attached(streams)?;
     warn(session.warnings());
     let forward = if args.sig_proxy { Forward::Always } else { Forward::Never };
     let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward };
     match terminal::attend(session, signals, &options)? {
         End::Exited(code) => {
-            if args.create.rm {
-                release(node, &made.leases)?;
-            }
+            container.exited()?;
             Ok(code)
         }
         End::Left => Ok(0),
@@ -147,25 +128,7 @@ fn in_foreground(node: &Node, made: &Made, args: &Run, streams: Attach) -> Resul
     }
 }
 
-/// A `--rm` container that could not be started goes at once.
-fn forget_if_transient(node: &Node, made: &Made) {
-    let transient = match made.runtime.record(&made.id) {
-        Ok((record, _)) => record.config.auto_remove,
-        Err(error) => error.is_not_found(),
-    };
-    if transient {
-        node.engine().begin_removal(&made.id, RemoveContainer { force: true, volumes: true }).ok();
-        release(node, &made.leases).ok();
-    }
-}
-
 /// Gives back what was lent to a container that is gone.
 pub(crate) fn release(node: &Node, leases: &[Lease]) -> Result<()> {
-    match leases.is_empty() {
-        true => Ok(()),
-        false => context::block_on(async {
-            node.engine().release(leases).await;
-            Ok(())
-        }),
-    }
+    Ok(node.engine().release_blocking(leases)?)
 }

@@ -11,12 +11,11 @@ use crate::format::output;
 
 /// `service create`
 pub(crate) fn run(node: &Node, args: Create) -> Result<i32> {
-    let request = spec::from_flags(&args)?;
-    services::check(&request)?;
+    let request = services::ValidatedSpec::new(&spec::from_flags(&args)?)?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let registries = PullOptions::for_environment(&context::environment())?;
-        let created = swarm.create_service(&request, &registries, pinning(&args.common)).await?;
+        let created = swarm.create_validated_service(request, &registries, pinning(&args.common)).await?;
         for warning in created.warnings.iter().flatten() {
             eprintln!("{warning}");
         }

@@ -34,6 +34,7 @@ fn restore(node: &Node, args: SnapshotRestore) -> Result<i32> {
     };
     let program = agent_program(node)?;
     let founded = context::block_on(async { Ok(node.engine().swarm_restore(&restore, &program).await?) })?;
+    output::line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
     say_founded(&founded)
 }
 

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::change::Change;
 use super::model::{News, Wanted};
-use super::seen::{Usage, Usages};
+use super::snapshot::{Usage, Usages};
 use super::view::{Object, Place, Topic, View, plain};
 use crate::commands::container::stats;
 use crate::commands::{inspect, top};

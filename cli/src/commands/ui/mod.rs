@@ -13,7 +13,7 @@ mod change;
 mod draw;
 mod feed;
 mod model;
-mod seen;
+mod snapshot;
 mod view;
 
 use std::io::{IsTerminal, Read, stdin, stdout};
@@ -32,7 +32,7 @@ use self::view::{Object, Place, Tone, View};
 use crate::args::system::Ui;
 use crate::context::{self, Node};
 use crate::terminal::{self, Press, Screen, Signals};
-use crate::{elsewhere, failure};
+use crate::{docker_host, failure};
 
 /// News that wait for the screen.
 const NEWS_MAX: usize = 64;
@@ -191,7 +191,7 @@ impl Desk {
     fn shell(&mut self, object: &Object, screen: &mut Screen) -> Result<()> {
         let mut command = Command::new(context::own_program()?);
         command.args(self.node.flags());
-        elsewhere::stay_here(&mut command);
+        docker_host::stay_here(&mut command);
         if object.view != View::Containers {
             command.arg("service");
         }

@@ -8,7 +8,7 @@ use skep_engine::docker::volume::Volume;
 use skep_engine::swarm::overview::Overview;
 
 use super::change::{self, Change, Deed};
-use super::seen::{Seen, Usages};
+use super::snapshot::{Seen, Usages};
 use super::view::{Object, Place, Row, Text, Tone, Topic, View, matches};
 use crate::terminal::Key;
 

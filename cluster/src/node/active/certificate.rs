@@ -10,7 +10,7 @@ use crate::error::chain;
 use crate::model::{NodeAuthority, NodeRole};
 use crate::node::NodeError;
 use crate::store::Store;
-use crate::wire::Lane;
+use crate::transport::Lane;
 
 impl Active {
     pub(super) async fn keep_certificate(self: Arc<Self>) {
@@ -97,7 +97,7 @@ impl Active {
         let has_news = !roots.is_empty() && *roots != self.files.root_pem()?;
         if has_news {
             // This node's own certificate is the first that others would refuse.
-            crate::wire::verify(roots, &self.files.node_pem()?, self.clock().now())?;
+            crate::transport::verify(roots, &self.files.node_pem()?, self.clock().now())?;
             self.files.save_root(roots)?;
             self.use_files()?;
             tracing::info!("trusts other root certificates, as the swarm does");

@@ -49,7 +49,7 @@ impl Active {
                 Ok(answer) => Ok(answer.into_inner()),
                 // Of a release that does not know the question: it is there, and says no more.
                 Err(status) if status.code() == Code::Unimplemented => Ok(PositionResponse::default()),
-                Err(status) => Err(crate::wire::explain(&status)),
+                Err(status) => Err(crate::transport::explain(&status)),
             }
         };
         let answer = self.clock().limit(self.config.timing.connect(), asking).await;

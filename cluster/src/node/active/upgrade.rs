@@ -21,7 +21,8 @@ use crate::error::chain;
 use crate::executor::{ExecutorError, Upgrader};
 use crate::model::{NODE_PORT, NodeRole};
 use crate::store::Store;
-use crate::wire::{self, Caller};
+use crate::transport;
+use crate::transport::Caller;
 
 impl Active {
     /// Connects this manager to the node port of the node with this id.
@@ -36,12 +37,13 @@ impl Active {
         let ip = ip.ok_or_else(|| Status::unavailable(format!("node {id} has not reported an address")))?;
         let (addr, timing) = (SocketAddr::new(ip, NODE_PORT), self.config.timing);
         let unreachable = |reason: String| Status::unavailable(format!("cannot connect to {addr}: {reason}"));
-        let connected = self.clock().limit(timing.connect(), wire::channel_to_node(addr, &node.id, &self.tls, timing));
+        let connected =
+            self.clock().limit(timing.connect(), transport::channel_to_node(addr, &node.id, &self.tls, timing));
         connected.await.map_err(|timeout| unreachable(timeout.to_string()))?.map_err(|error| unreachable(chain(&error)))
     }
 
     fn upgrader_for<T>(&self, request: &Request<T>) -> Result<Arc<dyn Upgrader>, Status> {
-        let caller = request.extensions().get::<wire::Peer>().and_then(|peer| peer.caller.as_ref());
+        let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.as_ref());
         if !is_current_manager(&self.managers.known(), caller) {
             return Err(Status::permission_denied("this node does not know the caller as a manager"));
         }

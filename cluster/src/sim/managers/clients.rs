@@ -23,9 +23,9 @@ use crate::api::{
     Annotations, ContainerSpec, CreateServiceRequest, GetServiceRequest, RemoveServiceRequest, ReplicatedService,
     ServiceSpec, TaskSpec, UpdateServiceRequest, service_spec,
 };
+use crate::env::{Chance, Clock, Seeded};
 use crate::error::{UNTOUCHED_METADATA, kind_of};
-use crate::surroundings::{Chance, Clock, Seeded};
-use crate::wire::Caller;
+use crate::transport::Caller;
 
 /// The label that tells what a call has made of a service. No two calls write the same.
 const VALUE: &str = "value";

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures::future::BoxFuture;
 use skep_common::duration::nanoseconds;
 
-use crate::surroundings::Clock;
+use crate::env::Clock;
 
 /// What every wall clock shows in the beginning, since the epoch.
 pub(super) const BEGINNING: Duration = Duration::from_secs(1_700_000_000);

@@ -11,8 +11,8 @@ use skep_common::files::FileError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::env::{Chance, Clock, Seeded};
 use crate::raft::{FileSystem, OpenFile};
-use crate::surroundings::{Chance, Clock, Seeded};
 
 /// So many bytes are written wholly or not at all.
 const SECTOR: usize = 512;

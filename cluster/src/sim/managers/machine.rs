@@ -14,12 +14,12 @@ use super::clients::value;
 use super::clock::VirtualClock;
 use super::disk::Disk;
 use super::network::{Network, Running};
+use crate::env::{Chance, Clock, Seeded, Surroundings};
 use crate::model::{Node, NodeRole};
 use crate::node::{self, Lone, NodeError};
 use crate::raft::RaftError;
 use crate::store::{Store, View};
-use crate::surroundings::{Chance, Clock, Seeded, Surroundings};
-use crate::wire::{Caller, Peers};
+use crate::transport::{Caller, Peers};
 
 /// What all machines know.
 #[derive(Debug, Clone)]

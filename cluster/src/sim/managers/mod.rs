@@ -20,11 +20,11 @@ use skep_common::duration::SECOND_NS;
 use tokio::task::JoinSet;
 
 use crate::api::{ClusterSpec, NodeRole};
+use crate::env::{Chance, Clock, Seeded, Surroundings};
 use crate::model::{Mode, NodeId};
 use crate::node::found;
 use crate::store::{Store, View};
-use crate::surroundings::{Chance, Clock, Seeded, Surroundings};
-use crate::wire::Caller;
+use crate::transport::Caller;
 use clients::{Calls, Client};
 pub(crate) use clock::VirtualClock;
 pub(crate) use disk::{Disk, Ill};

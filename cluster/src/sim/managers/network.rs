@@ -20,10 +20,10 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response, request};
 use tonic::transport::{Channel, Endpoint, Uri};
 
+use crate::env::{Chance, Clock, Seeded};
 use crate::node::Lone;
-use crate::surroundings::{Chance, Clock, Seeded};
 use crate::timing::Timing;
-use crate::wire::{Caller, WireError};
+use crate::transport::{Caller, WireError};
 
 const PIPE_BYTES: usize = 1 << 20;
 

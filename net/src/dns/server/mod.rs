@@ -17,12 +17,12 @@ use nix::sys::socket::{self, sockopt};
 use socket2::{Domain, Socket, Type};
 
 use super::answer::{self, Outcome, Transport};
+use super::round_robin::Turns;
 use super::stream::Stream;
-use super::turns::Turns;
 use super::upstream::{Silence, Upstream};
 use super::zones::Zones;
-use crate::intent::DnsPorts;
-use crate::netns;
+use crate::kernel::netns;
+use crate::model::intent::DnsPorts;
 
 /// Questions under way at other servers; one more is answered SERVFAIL at once.
 const FORWARDS_MAX: usize = 256;

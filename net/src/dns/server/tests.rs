@@ -3,7 +3,7 @@
 use super::super::records::{self, RecordFile};
 use super::super::stream::OUTGOING_MAX;
 use super::*;
-use crate::held::tests::sockets;
+use crate::ports::reservation::tests::sockets;
 use hickory_proto::op::Query;
 use hickory_proto::rr::{Name, RecordType};
 use nix::poll::{PollFd, PollFlags, poll};

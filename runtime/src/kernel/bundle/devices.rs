@@ -11,9 +11,9 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknodat};
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, symlinkat, unlinkat};
 
 use super::super::error::ProcessError;
-use super::super::lastmile::setup_error;
 use super::super::mounts::find_target;
 use super::super::walk::{Links, Missing, Root, descriptor_path};
+use crate::kernel::pre_exec::setup_error;
 
 /// A device node or a FIFO.
 #[derive(Debug, Clone, PartialEq, Eq)]

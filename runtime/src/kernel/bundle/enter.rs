@@ -14,11 +14,14 @@ use nix::sys::stat::Mode;
 use super::super::cgroup::{self, Paths};
 use super::super::error::{KernelError, ProcessError, Result};
 use super::super::inherited;
-use super::super::lastmile::{self, setup_error};
 use super::super::status::{Message, Step, ask, tell};
-use super::super::sys::{self, Fork, trees};
-use super::gate::Gate;
-use super::{Bundle, Mount, What, first};
+use super::super::sys;
+use super::super::sys::Fork;
+use super::start_barrier::Gate;
+use super::{Bundle, Mount, What, first_process};
+use crate::kernel::pre_exec;
+use crate::kernel::pre_exec::setup_error;
+use crate::kernel::sys::mount_api;
 
 /// Time namespaces are younger than what nix knows.
 pub(crate) const CLONE_NEWTIME: CloneFlags = CloneFlags::from_bits_retain(libc::CLONE_NEWTIME);
@@ -78,7 +81,7 @@ fn copy(bundle: &Bundle, what: &What, bind: Option<bool>, maps_ids: Option<bool>
     }
     let path =
         CString::new(source.as_os_str().as_bytes()).map_err(|error| file_error("mount", source, error.into()))?;
-    let tree = match trees::copy_mounts(&path, bind == Some(true)) {
+    let tree = match mount_api::copy_mounts(&path, bind == Some(true)) {
         // Before Linux 5.2. It is tried by its path, which may do.
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) && ids.is_none() => return Ok(None),
         Err(error) => return Err(KernelError::MountSource { path: source.clone(), source: error }),
@@ -87,7 +90,7 @@ fn copy(bundle: &Bundle, what: &What, bind: Option<bool>, maps_ids: Option<bool>
     if let Some(ids) = ids {
         let map = || -> io::Result<()> {
             let users = ids.namespace()?;
-            trees::change(tree.as_fd(), maps_ids == Some(true), (libc::MOUNT_ATTR_IDMAP, 0), Some(users.as_fd()))
+            mount_api::change(tree.as_fd(), maps_ids == Some(true), (libc::MOUNT_ATTR_IDMAP, 0), Some(users.as_fd()))
         };
         map().map_err(|error| file_error("map the ids of", source, error))?;
     }
@@ -102,7 +105,7 @@ pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd
     if let Some(score) = bundle.plan.oom_score_adj {
         inherited::set_oom_score(Some(score))?;
     }
-    lastmile::raise_limits(&bundle.plan)?;
+    pre_exec::raise_limits(&bundle.plan)?;
     // Moving into another namespace is refused to a process that shares this with others.
     unshare(CloneFlags::CLONE_FS).map_err(failed("unshare".to_owned()))?;
     if bundle.namespace(CLONE_NEWTIME).is_some_and(|namespace| namespace.path.is_none()) {
@@ -130,7 +133,7 @@ pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd
             Ok(())
         }
         Fork::Child => {
-            let error = first::run(bundle, entry, gate, channel);
+            let error = first_process::run(bundle, entry, gate, channel);
             tell(channel.as_fd(), &Message::Failed(error), None);
             sys::exit_now(1)
         }

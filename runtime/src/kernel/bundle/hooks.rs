@@ -12,10 +12,10 @@ use std::time::Duration;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use oci_spec::runtime::Hook;
 use serde::Serialize;
-use skep_common::programs::end_within;
+use skep_common::subprocess::end_within;
 
 use super::super::error::ProcessError;
-use super::super::lastmile::setup_error;
+use crate::kernel::pre_exec::setup_error;
 
 /// A container's state, as the OCI runtime specification has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -10,15 +10,15 @@ use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
 use super::super::error::{KernelError, Result};
-use super::super::lastmile;
 use super::super::start_time;
 use super::super::status::{self, Message, Report, Step, listen, tell};
 use super::super::sys::{self, Fork};
 use super::Bundle;
 use super::enter::{self, Entry};
-use super::gate::Gate;
 use super::hooks::{self, State, Surroundings};
-use crate::error::DisplayChain;
+use super::start_barrier::Gate;
+use crate::error_chain::DisplayChain;
+use crate::kernel::pre_exec;
 
 /// A container whose first process, a child of this one, is ready.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ pub(crate) fn launch(bundle: &Bundle, gate: Gate, provided: Provided) -> Result<
         Fork::Child => {
             // The first process has to see the end of this conversation.
             drop(channel);
-            let ran = lastmile::take_streams(streams).and_then(|()| enter::run(bundle, &entry, &gate, &far_end));
+            let ran = pre_exec::take_streams(streams).and_then(|()| enter::run(bundle, &entry, &gate, &far_end));
             if let Err(error) = ran {
                 tell(far_end.as_fd(), &Message::Failed(error), None);
             }

@@ -17,11 +17,11 @@
 
 pub(crate) mod devices;
 mod enter;
-mod first;
-pub(crate) mod gate;
+mod first_process;
 pub(crate) mod hooks;
 mod launch;
 pub(crate) mod options;
+pub(crate) mod start_barrier;
 mod tree;
 pub(crate) mod users;
 
@@ -33,7 +33,7 @@ use nix::sched::CloneFlags;
 use oci_spec::runtime::Hooks;
 
 use super::config::CgroupPath;
-use super::lastmile::Plan;
+use super::pre_exec::Plan;
 pub(crate) use enter::CLONE_NEWTIME;
 pub(crate) use launch::{Launched, Provided, launch};
 

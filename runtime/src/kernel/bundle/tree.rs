@@ -22,12 +22,12 @@ use nix::unistd::{chdir, chroot, fchdir, pivot_root};
 use super::super::cgroup::{Paths, unescape};
 use super::super::copy_tree;
 use super::super::error::ProcessError;
-use super::super::inside::mount_cgroups;
-use super::super::lastmile::setup_error;
 use super::super::mounts::{check_target, find_target, present_flags, remount};
-use super::super::sys::trees;
 use super::super::walk::{Links, Missing, Root, descriptor_path, kind_of};
 use super::{Bundle, Mount, What};
+use crate::kernel::post_pivot::mount_cgroups;
+use crate::kernel::pre_exec::setup_error;
+use crate::kernel::sys::mount_api;
 
 /// What may be shown to a container in place of the kernel's own files below /proc.
 const BELOW_PROC: [&str; 11] = [
@@ -91,7 +91,7 @@ impl<'a> Tree<'a> {
             let stage = self.stage(is_directory)?;
             match (&wanted.what, copied, source) {
                 (What::Bind { .. }, Some(tree), _) => {
-                    trees::attach(tree.as_fd(), &CString::new(stage.as_str())?)?;
+                    mount_api::attach(tree.as_fd(), &CString::new(stage.as_str())?)?;
                 }
                 (What::Bind { .. }, None, Some(source)) => {
                     let mut flags = MsFlags::MS_BIND;
@@ -232,7 +232,7 @@ fn adjust(wanted: &Mount, stage: &str) -> io::Result<()> {
     }
     if options.below != (0, 0) {
         let mount = open(stage, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-        trees::change(mount.as_fd(), true, options.below, None)?;
+        mount_api::change(mount.as_fd(), true, options.below, None)?;
     }
     options.propagation.iter().try_for_each(|flags| plain_mount(None, stage, None, *flags, ""))
 }
@@ -287,9 +287,9 @@ pub(super) fn enter(bundle: &Bundle) -> Result<()> {
 /// Takes this process with its root, which is whole, into a mount namespace that is others', too. There it lies at `place`.
 pub(super) fn share(place: &Path, namespace: &OwnedFd) -> Result<()> {
     let move_over = || -> io::Result<()> {
-        let root = trees::copy_mounts(c"/", true)?;
+        let root = mount_api::copy_mounts(c"/", true)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
-        trees::attach(root.as_fd(), &CString::new(place.as_os_str().as_bytes())?)?;
+        mount_api::attach(root.as_fd(), &CString::new(place.as_os_str().as_bytes())?)?;
         chdir(place)?;
         chroot(".")?;
         Ok(chdir("/")?)

@@ -9,10 +9,10 @@
 //! While libcontainer makes a container, the shim has the host's hierarchies covered (`cover`).
 
 mod block;
-mod cover;
 mod devices;
 mod discover;
 mod limits;
+mod mask;
 mod realtime;
 mod stats;
 pub(crate) mod systemd;
@@ -34,9 +34,9 @@ use skep_common::id_map::in_user_namespace;
 
 use super::config::{BlockLimitKind, CgroupLimits, CgroupPath, Device, Resources};
 use super::error::{KernelError, Result};
-use crate::error::DisplayChain;
+use crate::error_chain::DisplayChain;
 
-pub(crate) use cover::Cover;
+pub(crate) use self::mask::Cover;
 pub(crate) use devices::{Rule, default_rules, device_node};
 pub(crate) use discover::{Hierarchy, Layout, hierarchies, unescape};
 pub use stats::{BlockTraffic, Stats, Usage};

@@ -15,11 +15,11 @@ use skep_common::procfs::Mapping;
 
 pub(crate) mod bpf;
 pub(crate) mod detach;
+pub(crate) mod mount_api;
 pub(crate) mod quota;
 pub(crate) mod schedule;
 pub(crate) mod signals;
 pub(crate) mod terminal;
-pub(crate) mod trees;
 
 /// Which side of a fork this is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -36,8 +36,9 @@ use super::attributes::{self, Subject};
 use super::file::LogFile;
 use super::options::Options;
 use super::{LogStream, entry};
-use crate::error::{DisplayChain, Error, Result};
-use crate::lifecycle::launch::Launch;
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
+use crate::launch::Launch;
 use crate::records::roots::Roots;
 
 /// How long the other side may take for what is left when the container has ended: less than whoever kills one waits for its shim.

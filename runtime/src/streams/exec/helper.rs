@@ -16,18 +16,19 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
 use super::ExecOptions;
-use crate::error::{DisplayChain, Error, Result};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::events::Journal;
 use crate::kernel::exec::{ExecConfig, spawn};
+use crate::kernel::process::ProcessId;
 use crate::kernel::{self, KernelError, Process, Stdio, User, cgroup, inherited, process};
-use crate::lifecycle::launch::Launch;
+use crate::launch::Launch;
 use crate::logs::LogStream;
 use crate::records::roots::Roots;
-use crate::records::state::ProcessId;
-use crate::said;
+use crate::shim_log;
 use crate::streams::control::{self, Begun, Ended, ExecOrder, NotBegun, kind};
-use crate::streams::ends::StreamEnds;
 use crate::streams::framed::FramedSocket;
+use crate::streams::stdio::StreamEnds;
 
 /// Bytes of one read.
 const READ_SIZE: usize = 16 << 10;
@@ -69,7 +70,7 @@ fn begin(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Option<Help
     };
     kernel::prepare_process().map_err(failed)?;
     inherited::leave_caller(c"skep-exec", socket.as_fd()).map_err(failed)?;
-    said::keep(&roots.root);
+    shim_log::keep(&roots.root);
     cgroup::leave_callers(&roots.cgroup_parent, &[]);
     let order: ExecOrder = control::read_long(socket, kind::EXEC_ORDER)
         .map_err(|source| other(&Error::system("receive the order")(source)))?;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Error, Result};
 use crate::kernel::KernelError;
 use crate::kernel::helper::Helper;
-use crate::records::allowed::Verb;
+use crate::records::transitions::Verb;
 use crate::runtime::Runtime;
 use crate::streams::control::{self, Begun, ExecOrder, NotBegun, kind};
 use crate::streams::session::Session;

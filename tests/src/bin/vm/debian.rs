@@ -66,7 +66,7 @@ pub(crate) fn run_on_aarch64(minimal: &Path, machine: &Machine) -> Result<()> {
     for file in ["etc/passwd", "etc/group", "etc/resolv.conf", &format!("tests/{}.sh", machine.name)] {
         fs::copy(minimal.join(file), tree.join(file))?;
     }
-    fs::copy(cross_compile_tests()?, tree.join("tests/front_door"))?;
+    fs::copy(cross_compile_tests()?, tree.join("tests/e2e"))?;
     write_program(&tree.join("init"), &init(&kernel.version))?;
     let directory = tree.with_file_name("aarch64-boot");
     run_machine(&kernel, &ram_disk(&directory, &kernel, &tree.join("bin/busybox"))?, &tree, machine)
@@ -99,12 +99,12 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 fn cross_compile_tests() -> Result<PathBuf> {
     let mut cargo = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/packaging/cargo-for"));
-    cargo.args(["aarch64", "test", "--no-run", "--profile=quick", "-p", "skep-tests", "--test", "front_door"]);
+    cargo.args(["aarch64", "test", "--no-run", "--profile=quick", "-p", "skep-tests", "--test", "e2e"]);
     let built =
         cargo.args(["--message-format", "json-render-diagnostics"]).stderr(std::process::Stdio::inherit()).output()?;
     ensure!(built.status.success(), "the tests do not compile for aarch64");
     let messages = serde_json::Deserializer::from_slice(&built.stdout).into_iter::<serde_json::Value>().flatten();
-    let mut tests = messages.filter(|message| message["target"]["name"] == "front_door");
+    let mut tests = messages.filter(|message| message["target"]["name"] == "e2e");
     tests
         .find_map(|message| message["executable"].as_str().map(PathBuf::from))
         .ok_or_else(|| anyhow::anyhow!("cargo built no test"))

@@ -3,8 +3,8 @@
 use skep_tests::lab::{MIXED, TIME_SCALE};
 
 /// The test programs, as they are called in /tests.
-pub(crate) const TESTS: [&str; 3] = [DOOR, OVERLAY, MODULES];
-const DOOR: &str = "front_door";
+pub(crate) const TESTS: [&str; 3] = [E2E, OVERLAY, MODULES];
+const E2E: &str = "e2e";
 const OVERLAY: &str = "overlay";
 /// It spoils the machine.
 const MODULES: &str = "missing_modules";
@@ -34,7 +34,7 @@ const ABOUT_NETWORKS: [&str; 4] = ["network::", "ipv6", "swarm::the_tutorial", "
 const ABOUT_NO_KERNEL: [&str; 3] =
     ["a_name_comes_before_the_beginning", "what_the_swarm_has_forgotten", "the_gateway_bridge_by_its_old_name"];
 
-/// The tests of balancing, draining, affinity, clients' addresses and faults, of the front door and of overlays. They run with IPVS,
+/// The tests of balancing, draining, affinity, clients' addresses and faults, of the end-to-end tests and of overlays. They run with IPVS,
 /// and again where every other node has nftables.
 const ABOUT_BALANCING: [&str; 11] = [
     "network::overlays_names_and_virtual_addresses",
@@ -136,27 +136,27 @@ fn all() -> Vec<Machine> {
     let slow = format!("export {TIME_SCALE}=4");
     let labels = Machine::new("labels")
         .shell("mount -t selinuxfs selinuxfs /sys/fs/selinux\ndd if=/etc/selinux/policy of=/sys/fs/selinux/load bs=1M")
-        .tests(&[DOOR], &["labels::"])
+        .tests(&[E2E], &["labels::"])
         .shell("[ $result = 0 ] || dmesg | grep denied | tail -n 20");
     let reboots = Machine::new("reboots")
         .shell("if [ -e /var/lib/skep ]; then export SKEP_TEST_BOOT=second; else export SKEP_TEST_BOOT=first; fi")
-        .tests(&[DOOR], &["reboots::"])
+        .tests(&[E2E], &["reboots::"])
         .shell(&format!("if [ $SKEP_TEST_BOOT$result = first0 ]; then sync; echo {POWER_CUT}; poweroff -f; fi"));
     let packages = Machine::new("packages")
         .shell(&slow)
-        .tests(&[DOOR], &["packages::in_vm::"])
+        .tests(&[E2E], &["packages::in_vm::"])
         .shell("dpkg -i /packages/skep_*_amd64.deb || result=$?")
-        .tests(&[DOOR], &[TUTORIAL]);
-    let v1 = Machine::new("cgroup-v1").tests(&[DOOR], &["oci_cases::in_vm::cases_for_cgroup_v1"]);
+        .tests(&[E2E], &[TUTORIAL]);
+    let v1 = Machine::new("cgroup-v1").tests(&[E2E], &["oci_cases::in_vm::cases_for_cgroup_v1"]);
     vec![
-        Machine::new("networks").tests(&[DOOR], &networks),
-        Machine::new("ipvs").shell(&slow).tests(&[DOOR, OVERLAY], &ABOUT_BALANCING),
-        Machine::new("mixed").shell(&format!("{slow} {MIXED}=yes")).tests(&[DOOR, OVERLAY], &ABOUT_BALANCING),
-        Machine::new("balancer").tests(&[DOOR, OVERLAY], &ABOUT_ONE_BALANCER),
+        Machine::new("networks").tests(&[E2E], &networks),
+        Machine::new("ipvs").shell(&slow).tests(&[E2E, OVERLAY], &ABOUT_BALANCING),
+        Machine::new("mixed").shell(&format!("{slow} {MIXED}=yes")).tests(&[E2E, OVERLAY], &ABOUT_BALANCING),
+        Machine::new("balancer").tests(&[E2E, OVERLAY], &ABOUT_ONE_BALANCER),
         Machine { system: System::Systemd, ..packages },
-        Machine { system: System::Aarch64, ..Machine::new("aarch64").shell(&slow).tests(&[DOOR], &[TUTORIAL]) },
-        Machine::new("containers").tests(&[DOOR], &ABOUT_CONTAINERS),
-        Machine::new("smoke").shell(&slow).tests(&[DOOR], &SMOKE),
+        Machine { system: System::Aarch64, ..Machine::new("aarch64").shell(&slow).tests(&[E2E], &[TUTORIAL]) },
+        Machine::new("containers").tests(&[E2E], &ABOUT_CONTAINERS),
+        Machine::new("smoke").shell(&slow).tests(&[E2E], &SMOKE),
         Machine::new("modules").tests(&[MODULES], &[]),
         reboots,
         Machine { options: "cgroups=v1", ..v1 },

@@ -1,0 +1,123 @@
+//! Containers made, changed and removed.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use skep_engine::containers::{CreateContainer, PruneContainers, RemoveContainer, UpdateContainer};
+use skep_engine::docker::create::{CreateRequest, CreateResponse, UpdateRequest};
+use skep_engine::images::{PlatformChoice, PullPolicy};
+use skep_engine::{Error, ErrorKind};
+
+use super::compat;
+use crate::Node;
+use crate::failure::{Failure, Result};
+use crate::query::{Body, Filtered, Flag, Query};
+use crate::transfer::aside;
+use crate::version::Version;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Naming {
+    name: String,
+    platform: String,
+}
+
+/// `POST /containers/create`
+pub(super) async fn create(
+    State(node): State<Node>,
+    version: Version,
+    Query(asked): Query<Naming>,
+    Body(body): Body<CreateRequest>,
+) -> Result<(StatusCode, Json<CreateResponse>)> {
+    let given = |text: String| (!text.is_empty()).then_some(text);
+    let (name, platform) = (given(asked.name), given(asked.platform));
+    let mut request = CreateContainer { name, platform, body, ..CreateContainer::default() };
+    let warnings = compat::read(&mut request, version)?;
+    let engine = node.engine.clone();
+    let request = aside(move || {
+        engine.check_container(&request)?;
+        let platform = PlatformChoice::read(request.platform.as_deref())?;
+        engine.has_image(&request.body.config.image, &platform, PullPolicy::Never)?;
+        Ok::<_, Error>(request)
+    });
+    let mut created = node.engine.create_container(request.await?).await.map_err(|error| match error.kind() {
+        // Docker's client takes each 404 for an image that is not here, and pulls it.
+        ErrorKind::NotFound => Failure::from(error).with_status(StatusCode::BAD_REQUEST),
+        _ => error.into(),
+    })?;
+    created.warnings.extend(warnings);
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// `POST /containers/ID/update`
+pub(super) async fn update(
+    State(node): State<Node>,
+    version: Version,
+    Path(id): Path<String>,
+    Body(mut body): Body<UpdateRequest>,
+) -> Result<Json<Value>> {
+    compat::read_update(&mut body.resources, version);
+    aside(move || node.engine.update_container(&id, &UpdateContainer::read(&body)?)).await?;
+    Ok(Json(json!({ "Warnings": null })))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct NewName {
+    name: String,
+}
+
+/// `POST /containers/ID/rename`
+pub(super) async fn rename(
+    State(node): State<Node>,
+    Path(id): Path<String>,
+    Query(asked): Query<NewName>,
+) -> Result<StatusCode> {
+    if asked.name.is_empty() {
+        return Err(Failure::bad_request("Neither old nor new names may be empty"));
+    }
+    aside(move || node.engine.rename_container(&id, &asked.name)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Removal {
+    v: Flag,
+    force: Flag,
+    link: Flag,
+}
+
+/// `DELETE /containers/ID`
+pub(super) async fn remove(
+    State(node): State<Node>,
+    Path(id): Path<String>,
+    Query(asked): Query<Removal>,
+) -> Result<StatusCode> {
+    if asked.link.0 {
+        aside(move || node.engine.remove_link(&id)).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    let how = RemoveContainer { force: asked.force.0, volumes: asked.v.0 };
+    node.engine.remove_container(&id, how).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `DELETE /containers/NAME/ALIAS?link=1`
+pub(super) async fn remove_link(
+    node: State<Node>,
+    Path((name, alias)): Path<(String, String)>,
+    query: Query<Removal>,
+) -> Result<StatusCode> {
+    remove(node, Path(format!("{name}/{alias}")), query).await
+}
+
+/// `POST /containers/prune`
+pub(super) async fn prune(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<Value>> {
+    let pruned = aside(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
+    // As Go writes a list that was never begun.
+    let deleted = (!pruned.containers_deleted.is_empty()).then_some(pruned.containers_deleted);
+    Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
+}

@@ -1,0 +1,220 @@
+//! What containers there are, and what is in them.
+
+use axum::extract::{Path, State};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use serde::Deserialize;
+use serde_json::Value;
+use skep_common::names::short_id;
+use skep_engine::containers::ListContainers;
+use skep_engine::docker::container::{Container, Summary, SummaryHealth, Top};
+use skep_engine::docker::image::Descriptor;
+use skep_engine::{Error, ErrorKind};
+
+use super::execs::Execs;
+use super::number;
+use crate::Node;
+use crate::failure::Result;
+use crate::images::descriptors;
+use crate::query::{Flag, Query, filters};
+use crate::response::{forget, forget_empty, value};
+use crate::transfer::aside;
+use crate::version::Version;
+
+/// What was told of the default bridge beside what there is of every network.
+const OF_BRIDGE: [&str; 14] = [
+    "Bridge",
+    "HairpinMode",
+    "LinkLocalIPv6Address",
+    "LinkLocalIPv6PrefixLen",
+    "SecondaryIPAddresses",
+    "SecondaryIPv6Addresses",
+    "EndpointID",
+    "Gateway",
+    "GlobalIPv6Address",
+    "GlobalIPv6PrefixLen",
+    "IPAddress",
+    "IPPrefixLen",
+    "IPv6Gateway",
+    "MacAddress",
+];
+
+/// Of a container with few labels and ports, in a list.
+const SUMMARY_BYTES: usize = 1200;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Wanted {
+    all: Flag,
+    limit: String,
+    size: Flag,
+    filters: String,
+}
+
+/// `GET /containers/json`
+pub(super) async fn list(State(node): State<Node>, version: Version, Query(asked): Query<Wanted>) -> Result<Response> {
+    // Some clients always say how many, and mean all by -1.
+    let limit = number::<i64>("limit", &asked.limit)?.and_then(|limit| usize::try_from(limit).ok());
+    let request = ListContainers {
+        all: asked.all.0,
+        limit: limit.filter(|limit| *limit > 0),
+        size: asked.size.0,
+        brief: false,
+        filters: filters(Some(&asked.filters))?,
+    };
+    let told = aside(move || {
+        let containers = node.engine.list_containers(&request)?;
+        let images = || containers.iter().map(|container| container.image_id.as_str());
+        let manifests = descriptors(&node.engine, images(), version)?;
+        let manifests: Vec<Option<Descriptor>> = images().map(|image| manifests.get(image).cloned()).collect();
+        let listed = containers.into_iter().zip(manifests).map(|(container, image_manifest_descriptor)| Summary {
+            health: health(container.health, version),
+            image_manifest_descriptor,
+            ..container
+        });
+        let listed: Vec<Summary> = listed.collect();
+        // Here, and into one piece of memory: it is long where there are many.
+        let mut text = Vec::with_capacity(SUMMARY_BYTES * (listed.len() + 1));
+        serde_json::to_writer(&mut text, &listed)
+            .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
+        Ok::<_, Error>(text)
+    });
+    Ok(([(header::CONTENT_TYPE, "application/json")], told.await?).into_response())
+}
+
+/// What a list of this version says of health checks.
+fn health(found: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
+    let none = || SummaryHealth { status: "none".to_owned(), failing_streak: 0 };
+    (version >= Version(52)).then(|| found.unwrap_or_else(none))
+}
+
+fn add_manifest(container: &mut Value, manifest: Option<&Descriptor>) {
+    if let Some(manifest) = manifest {
+        container["ImageManifestDescriptor"] = value(manifest);
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Detail {
+    size: Flag,
+}
+
+/// `GET /containers/NAME/ALIAS/json`: the target of a link.
+pub(super) async fn inspect_link(
+    node: State<Node>,
+    execs: Extension<Execs>,
+    version: Version,
+    Path((name, alias)): Path<(String, String)>,
+    query: Query<Detail>,
+) -> Result<Json<Value>> {
+    inspect(node, execs, version, Path(format!("{name}/{alias}")), query).await
+}
+
+/// `GET /containers/ID/json`
+pub(super) async fn inspect(
+    State(node): State<Node>,
+    Extension(execs): Extension<Execs>,
+    version: Version,
+    Path(id): Path<String>,
+    Query(asked): Query<Detail>,
+) -> Result<Json<Value>> {
+    let inspected = aside(move || {
+        let container = node.engine.inspect_container(&id, asked.size.0)?;
+        let manifest = descriptors(&node.engine, [container.image.as_str()], version)?.into_values().next();
+        Ok::<_, Error>((container, manifest))
+    });
+    let (container, manifest) = inspected.await?;
+    let container = Container { exec_ids: execs.of_container(&container.id), ..container };
+    Ok(Json(inspected_as(container, manifest.as_ref(), version)))
+}
+
+fn inspected_as(mut container: Container, manifest: Option<&Descriptor>, version: Version) -> Value {
+    if version < Version(45) {
+        add_own_names(&mut container);
+    }
+    let mut told = value(&container);
+    if version >= Version(52) {
+        forget(&mut told["NetworkSettings"], &OF_BRIDGE);
+        forget_empty(&mut told["Config"], &["OnBuild"]);
+    }
+    add_manifest(&mut told, manifest);
+    told
+}
+
+/// What a container is called by itself was among the names that it was given in its networks.
+fn add_own_names(container: &mut Container) {
+    let own = [short_id(&container.id), &container.config.hostname];
+    for (name, network) in &mut container.network_settings.networks {
+        if matches!(name.as_str(), "bridge" | "host" | "none") {
+            continue;
+        }
+        let aliases = network.aliases.get_or_insert_default();
+        for name in own {
+            if !aliases.iter().any(|alias| alias == name) {
+                aliases.push(name.to_owned());
+            }
+        }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Columns {
+    ps_args: String,
+}
+
+/// `GET /containers/ID/top`
+pub(super) async fn top(
+    State(node): State<Node>,
+    Path(id): Path<String>,
+    Query(asked): Query<Columns>,
+) -> Result<Json<Top>> {
+    let options: Vec<String> = asked.ps_args.split_whitespace().map(str::to_owned).collect();
+    aside(move || node.engine.top_container(&id, &options)).await.map(Json)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skep_engine::docker::create::EndpointSettings;
+
+    use super::*;
+
+    #[test]
+    fn a_list_tells_of_health_since_version_1_52() {
+        let health = |version, status: Option<&str>| {
+            let found = status.map(|status| SummaryHealth { status: status.to_owned(), failing_streak: 0 });
+            health(found, Version(version)).map(|health| health.status)
+        };
+        assert_eq!(health(51, Some("healthy")), None);
+        assert_eq!(health(52, Some("healthy")).as_deref(), Some("healthy"));
+        assert_eq!(health(52, None).as_deref(), Some("none"));
+    }
+
+    #[test]
+    fn a_container_is_as_its_version_has_it() {
+        let manifest = Descriptor { digest: Some("sha256:0".to_owned()), ..Descriptor::default() };
+        let shaped = |version| inspected_as(Container::default(), Some(&manifest), Version(version));
+        let (old, new) = (shaped(51), shaped(52));
+        assert_eq!(old["ImageManifestDescriptor"]["digest"], "sha256:0");
+        assert_eq!((&old["NetworkSettings"]["IPAddress"], &old["Config"]["OnBuild"]), (&json!(""), &Value::Null));
+        let settings = new["NetworkSettings"].as_object().map(|all| all.keys().cloned().collect::<Vec<_>>());
+        assert_eq!(settings.unwrap_or_default(), ["SandboxID", "SandboxKey", "Ports", "Networks"]);
+        assert!(old["Config"].get("OnBuild").is_some() && new["Config"].get("OnBuild").is_none());
+    }
+
+    #[test]
+    fn a_container_had_its_own_names_in_its_networks_until_version_1_44() {
+        let aliases = |version, network: &str| {
+            let mut container = Container { id: "0123456789abcdef".to_owned(), ..Container::default() };
+            container.config.hostname = "0123456789ab".to_owned();
+            let settings = EndpointSettings { aliases: Some(vec!["db".to_owned()]), ..EndpointSettings::default() };
+            container.network_settings.networks.insert(network.to_owned(), settings);
+            inspected_as(container, None, Version(version))["NetworkSettings"]["Networks"][network]["Aliases"].take()
+        };
+        assert_eq!(aliases(44, "app"), json!(["db", "0123456789ab"]));
+        assert_eq!([aliases(45, "app"), aliases(44, "bridge")], [json!(["db"]), json!(["db"])]);
+    }
+}

@@ -1,0 +1,210 @@
+//! Why a use case failed: of what kind, in docker's words, with docker's exit code.
+
+use std::path::{Path, PathBuf};
+
+use skep_cluster::tunnel::OpenError;
+use skep_common::ErrorKind;
+pub use skep_common::error::chain_of;
+use skep_common::files::FileError;
+use skep_common::limits::LimitError;
+
+/// Result of this crate's functions.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+impl From<OpenError> for Error {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Refused { message, exit_code } => Self::InTask { message, exit_code },
+            OpenError::Swarm(error) => error.into(),
+        }
+    }
+}
+
+impl From<FileError> for Error {
+    fn from(error: FileError) -> Self {
+        Self::File { action: error.action, path: error.path, source: error.source }
+    }
+}
+
+/// A use case that failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A container or volume operation failed.
+    #[error(transparent)]
+    Runtime(#[from] skep_runtime::Error),
+    /// An image operation failed.
+    #[error(transparent)]
+    Image(#[from] skep_image::StoreError),
+    /// A pull failed.
+    #[error(transparent)]
+    Pull(#[from] skep_image::PullError),
+    /// Files of this machine did not become an image.
+    #[error(transparent)]
+    Load(#[from] skep_image::LoadError),
+    /// A push failed.
+    #[error(transparent)]
+    Push(#[from] skep_image::PushError),
+    /// Images could not be saved.
+    #[error(transparent)]
+    Save(#[from] skep_image::SaveError),
+    /// A registry, or what else was asked over the network, did not answer as it should.
+    #[error(transparent)]
+    Download(#[from] skep_image::RegistryError),
+    /// A pipe between two threads broke.
+    #[error("cannot pass an archive on")]
+    Pipe(#[source] std::io::Error),
+    /// A network operation failed.
+    #[error(transparent)]
+    Network(#[from] skep_net::Error),
+    /// The swarm's agent cannot be asked.
+    #[error(transparent)]
+    Agent(#[from] skep_cluster::client::ClientError),
+    /// The swarm refused.
+    #[error(transparent)]
+    Swarm(#[from] skep_cluster::Error),
+    /// This node's agent ended.
+    #[error(transparent)]
+    Node(#[from] skep_cluster::node::NodeError),
+    /// The kernel does not tell what becomes of containers.
+    #[error("cannot watch containers")]
+    Watch(#[source] std::io::Error),
+    /// A registry did not take the credentials.
+    #[error(transparent)]
+    Login(#[from] skep_image::AuthError),
+    /// A limit cannot be.
+    #[error(transparent)]
+    Limit(#[from] LimitError),
+    /// A file of the engine's own could not be used.
+    #[error("cannot {action} {path}")]
+    File {
+        /// What was tried.
+        action: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The system's answer.
+        #[source]
+        source: std::io::Error,
+    },
+    /// Something failed on the way to what was asked for.
+    #[error("{message}")]
+    Because {
+        /// What failed.
+        message: String,
+        /// Why.
+        #[source]
+        source: Box<Error>,
+    },
+    /// The node of a task could not do what was asked of its container.
+    #[error("{message}")]
+    InTask {
+        /// In docker's words.
+        message: String,
+        /// Docker's exit code.
+        exit_code: i32,
+    },
+    /// Something that the engine itself found out.
+    #[error("{message}")]
+    Failed {
+        /// What kind of failure it is.
+        kind: ErrorKind,
+        /// In docker's words.
+        message: String,
+    },
+}
+
+impl Error {
+    /// A failure of that kind, in these words.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self::Failed { kind, message: message.into() }
+    }
+
+    /// The request says something that cannot be.
+    pub fn bad_argument(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::BadArgument, message)
+    }
+
+    /// The object named does not exist.
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::NotFound, message)
+    }
+
+    /// It clashes with what is there.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Conflict, message)
+    }
+
+    /// The caller may not do this.
+    pub fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Forbidden, message)
+    }
+
+    /// The same failure, on the way to something else.
+    #[must_use]
+    pub fn because(self, message: impl Into<String>) -> Self {
+        Self::Because { message: message.into(), source: Box::new(self) }
+    }
+
+    /// For `map_err`: an I/O error while doing `action` to `path`.
+    pub fn file(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
+        let path = path.to_owned();
+        move |source| Self::File { action, path, source }
+    }
+
+    /// The kind of failure: what to branch on.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Failed { kind, .. } => *kind,
+            Self::Runtime(error) => error.kind(),
+            Self::Image(error) => error.kind(),
+            Self::Pull(error) => error.kind(),
+            Self::Load(error) => error.kind(),
+            Self::Push(error) => error.kind(),
+            Self::Save(error) => error.kind(),
+            Self::Download(error) => error.kind(),
+            Self::Network(error) => error.kind(),
+            Self::Login(skep_image::AuthError::Refused { .. }) => ErrorKind::Unauthenticated,
+            Self::Agent(error) => error.kind(),
+            Self::Swarm(error) => error.kind(),
+            Self::Node(error) => error.kind(),
+            Self::Limit(_) => ErrorKind::BadArgument,
+            Self::InTask { .. } => ErrorKind::Conflict,
+            Self::Because { source, .. } => source.kind(),
+            Self::Login(_) | Self::Watch(_) | Self::Pipe(_) | Self::File { .. } => ErrorKind::Internal,
+        }
+    }
+
+    /// Whether what was to be pulled is no image, but something that is kept beside them, such as a signature.
+    pub fn is_no_image(&self) -> bool {
+        matches!(self, Self::Pull(error) if error.is_no_image())
+    }
+
+    /// Whether the same again may succeed later. More errors are than their kinds say: a file that could not be
+    /// written is this machine's own fault, and may be written a moment later.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Runtime(error) => error.is_retryable(),
+            Self::Network(error) => error.is_retryable(),
+            Self::Image(error) => error.is_retryable(),
+            Self::Pull(error) => error.is_retryable(),
+            Self::Load(error) => error.is_retryable(),
+            Self::Push(error) => error.is_retryable(),
+            Self::Because { source, .. } => source.is_retryable(),
+            _ => self.kind().is_retryable(),
+        }
+    }
+
+    /// The status with which an HTTP API answers.
+    pub fn http_status(&self) -> u16 {
+        self.kind().http_status()
+    }
+
+    /// The exit code of a command that failed so, `run`, `create`, `start -a` and `exec`: 125, 126, 127 or 1.
+    pub fn exit_code(&self) -> i32 {
+        match self {
+            Self::Runtime(error) => error.exit_code(),
+            Self::Because { source, .. } => source.exit_code(),
+            Self::InTask { exit_code, .. } => *exit_code,
+            _ => 125,
+        }
+    }
+}

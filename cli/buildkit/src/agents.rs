@@ -1,0 +1,110 @@
+//! The user's ssh agents, for steps that were promised one: a step may sign with their keys, and change nothing.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bollard_buildkit_proto::moby::sshforward::v1::ssh_server::Ssh;
+use bollard_buildkit_proto::moby::sshforward::v1::{BytesMessage, CheckAgentRequest, CheckAgentResponse};
+use futures::stream::BoxStream;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::parts::{bytes_of, refusal, sending};
+use skep_base::error::{Error, Result};
+
+/// What an agent is called that a step does not name.
+const DEFAULT: &str = "default";
+/// Which agent a connection is for.
+const ID: &str = "buildkit.ssh.id";
+/// Questions of the agents' protocol (draft-miller-ssh-agent): which keys there are, and for a signature.
+const ALLOWED: [u8; 2] = [11, 13];
+/// The answer to all others: a failure.
+const REFUSAL: [u8; 5] = [0, 0, 0, 1, 5];
+/// As OpenSSH's agent has it.
+const MESSAGE_BYTES_MAX: usize = 256 << 10;
+
+/// Sockets of agents, by the names that steps have for them.
+#[derive(Debug)]
+pub(crate) struct Agents(pub BTreeMap<String, PathBuf>);
+
+impl Agents {
+    fn socket(&self, id: &str) -> Result<PathBuf, Status> {
+        let id = if id.is_empty() { DEFAULT } else { id };
+        let socket = self.0.get(id).cloned();
+        socket.ok_or_else(|| Status::not_found(format!("the build was given no ssh agent {id:?}: use --ssh {id}")))
+    }
+}
+
+#[tonic::async_trait]
+impl Ssh for Agents {
+    type ForwardAgentStream = BoxStream<'static, Result<BytesMessage, Status>>;
+
+    async fn check_agent(&self, request: Request<CheckAgentRequest>) -> Result<Response<CheckAgentResponse>, Status> {
+        self.socket(&request.into_inner().id)?;
+        Ok(Response::new(CheckAgentResponse {}))
+    }
+
+    async fn forward_agent(
+        &self,
+        request: Request<Streaming<BytesMessage>>,
+    ) -> Result<Response<Self::ForwardAgentStream>, Status> {
+        let id = request.metadata().get(ID).and_then(|id| id.to_str().ok()).unwrap_or_default();
+        let socket = self.socket(id)?;
+        let mut agent = connect(&socket).await.map_err(|error| refusal(&error))?;
+        let mut questions = bytes_of(request.into_inner(), |part| part.data);
+        Ok(Response::new(sending(|sender| async move {
+            while let Ok(question) = message(&mut questions).await {
+                let data = answer(&question, &mut agent).await.map_err(|error| Status::aborted(error.to_string()))?;
+                if sender.send(BytesMessage { data }).await.is_err() {
+                    break;
+                }
+            }
+            Ok(())
+        })))
+    }
+}
+
+async fn connect(socket: &Path) -> Result<UnixStream> {
+    UnixStream::connect(socket).await.map_err(Error::file("connect to the ssh agent at", socket))
+}
+
+/// One message with its length.
+async fn message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let length = source.read_u32().await?;
+    let size = usize::try_from(length).ok().filter(|size| *size <= MESSAGE_BYTES_MAX);
+    let size = size.ok_or_else(|| io::Error::other("a message of the ssh agent is too long"))?;
+    let mut message = length.to_be_bytes().to_vec();
+    message.resize(message.len() + size, 0);
+    source.read_exact(&mut message[size_of::<u32>()..]).await?;
+    Ok(message)
+}
+
+async fn answer(question: &[u8], agent: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<Vec<u8>> {
+    if !question.get(size_of::<u32>()).is_some_and(|kind| ALLOWED.contains(kind)) {
+        return Ok(REFUSAL.to_vec());
+    }
+    agent.write_all(question).await?;
+    message(agent).await
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_step_may_sign_and_change_nothing() {
+        let (mut agent, mut other) = tokio::io::duplex(64);
+        other.write_all(&[0, 0, 0, 2, 14, 7]).await.unwrap();
+        // To remove all keys is 19.
+        assert_eq!(answer(&[0, 0, 0, 1, 19], &mut agent).await.unwrap(), REFUSAL);
+        assert_eq!(answer(&[0, 0, 0, 2, 13, 1], &mut agent).await.unwrap(), [0, 0, 0, 2, 14, 7]);
+        drop(agent);
+        let mut heard = Vec::new();
+        other.read_to_end(&mut heard).await.unwrap();
+        assert_eq!(heard, [0, 0, 0, 2, 13, 1]);
+        assert!(message(&mut [1_u8, 0, 0, 0].as_slice()).await.is_err());
+    }
+}

@@ -1,0 +1,209 @@
+//! Docker's flags in the words of BuildKit's frontend for Dockerfiles.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bollard_buildkit_proto::moby::buildkit::v1::{CacheOptions, CacheOptionsEntry, Exporter, SolveRequest};
+use serde::Serialize;
+use skep_common::human::parse_binary_size;
+use skep_image::Reference;
+
+use crate::BuildImage;
+use skep_base::error::{Error, Result};
+
+const FRONTEND: &str = "dockerfile.v0";
+/// What has to be asked for beside a build in the machine's own network.
+const HOST_NETWORK: &str = "network.host";
+/// The flags that have something to say here, or have said it already of the files.
+const OPTIONS: [&str; 12] = [
+    "add-host",
+    "build-arg",
+    "build-context",
+    "file",
+    "label",
+    "network",
+    "platform",
+    "provenance",
+    "sbom",
+    "shm-size",
+    "target",
+    "ulimit",
+];
+
+/// Docker's `type=KIND,KEY=VALUE`: where a build's result or its cache goes, or comes from.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct BuildPlace {
+    /// What it is.
+    #[serde(rename = "Type")]
+    pub kind: String,
+    /// What belongs to it.
+    #[serde(rename = "Attrs")]
+    pub attributes: BTreeMap<String, String>,
+}
+
+/// What BuildKit is asked for, but for the names that it is asked by.
+pub(crate) fn question(
+    request: &BuildImage,
+    inputs: Vec<(String, String)>,
+    output: &BuildPlace,
+    cache: [&[BuildPlace]; 2],
+) -> Result<SolveRequest> {
+    let [from, to] = cache;
+    let mut attributes = attributes(request)?;
+    attributes.extend(inputs);
+    if !from.is_empty() {
+        // The frontend does not get to see what the builder is told.
+        attributes.insert("cache-imports".to_owned(), serde_json::to_string(from).unwrap_or_default());
+    }
+    let mut details: HashMap<String, String> = output.attributes.clone().into_iter().collect();
+    if !request.tags.is_empty() {
+        let names: Vec<String> = request.tags.iter().map(Reference::canonical).collect();
+        details.insert("name".to_owned(), names.join(","));
+    }
+    let entitlements = request.values("network").filter(|network| *network == "host");
+    Ok(SolveRequest {
+        // Releases before 0.13 know the one, later ones the other.
+        exporter_deprecated: output.kind.clone(),
+        exporter_attrs_deprecated: details.clone(),
+        exporters: vec![Exporter { r#type: output.kind.clone(), attrs: details }],
+        frontend: FRONTEND.to_owned(),
+        frontend_attrs: attributes,
+        cache: Some(CacheOptions { imports: entries(from), exports: entries(to), ..CacheOptions::default() }),
+        entitlements: entitlements.map(|_| HOST_NETWORK.to_owned()).collect(),
+        ..SolveRequest::default()
+    })
+}
+
+/// What a result with these attributes was asked to be called.
+pub(crate) fn names(result: &HashMap<String, String>) -> Vec<Reference> {
+    let said = result.get("name").into_iter().flat_map(|names| names.split(','));
+    said.filter_map(|name| name.parse().ok()).collect()
+}
+
+fn entries(places: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
+    let entry = |place: &BuildPlace| CacheOptionsEntry {
+        r#type: place.kind.clone(),
+        attrs: place.attributes.clone().into_iter().collect(),
+    };
+    places.iter().map(entry).collect()
+}
+
+fn attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
+    let unknown = request.options.iter().find(|(name, _)| !OPTIONS.contains(&name.as_str()));
+    let unknown = unknown.map(|(name, _)| name.as_str()).or(request.squash.then_some("squash"));
+    if let Some(name) = unknown {
+        let message = format!("BuildKit does not know --{name}: leave it out, or build with buildah");
+        return Err(Error::bad_argument(message));
+    }
+    let mut attributes = HashMap::new();
+    for name in ["build-arg", "label"] {
+        for value in request.values(name) {
+            let (key, value) = value.split_once('=').unwrap_or((value, ""));
+            attributes.insert(format!("{name}:{key}"), value.to_owned());
+        }
+    }
+    let mut tell = |name: &str, value: Option<String>| {
+        attributes.extend(value.map(|value| (name.to_owned(), value)));
+    };
+    for name in ["target", "platform"] {
+        tell(name, request.values(name).last().map(str::to_owned));
+    }
+    for name in ["provenance", "sbom"] {
+        tell(&format!("attest:{name}"), request.values(name).last().map(str::to_owned));
+    }
+    tell("no-cache", request.no_cache.then(String::new));
+    tell("image-resolve-mode", request.pull.then(|| "pull".to_owned()));
+    tell("force-network-mode", request.values("network").last().map(network).transpose()?);
+    tell("shm-size", request.values("shm-size").last().map(size).transpose()?);
+    tell("ulimit", Some(request.values("ulimit").collect::<Vec<_>>().join(",")).filter(|all| !all.is_empty()));
+    let hosts = request.values("add-host").map(host).collect::<Result<Vec<_>>>()?;
+    tell("add-hosts", Some(hosts.join(",")).filter(|all| !all.is_empty()));
+    Ok(attributes)
+}
+
+fn network(mode: &str) -> Result<String> {
+    match mode {
+        "host" | "none" => Ok(mode.to_owned()),
+        _ => Err(Error::bad_argument(format!("network mode {mode:?} not supported by buildkit: use host or none"))),
+    }
+}
+
+fn size(text: &str) -> Result<String> {
+    parse_binary_size(text).map(|size| size.to_string()).map_err(|error| Error::bad_argument(error.to_string()))
+}
+
+/// `NAME:ADDRESS` or `NAME=ADDRESS`.
+fn host(text: &str) -> Result<String> {
+    let pair = text.split_once('=').or_else(|| text.split_once(':'));
+    let (name, address) = pair.ok_or_else(|| Error::bad_argument(format!("invalid host {text}")))?;
+    Ok(format!("{name}={}", address.trim_matches(['[', ']'])))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn request(options: &[(&str, &str)]) -> BuildImage {
+        let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        BuildImage { options, ..BuildImage::default() }
+    }
+
+    #[test]
+    fn flags_are_told_in_buildkit_s_words() {
+        let request = BuildImage {
+            pull: true,
+            no_cache: true,
+            tags: vec!["a".parse().unwrap(), "r.example/b:2".parse().unwrap()],
+            ..request(&[
+                ("build-arg", "A=b=c"),
+                ("label", "k"),
+                ("network", "host"),
+                ("add-host", "x:::1"),
+                ("add-host", "y=10.0.0.1"),
+                ("ulimit", "nofile=1:2"),
+                ("ulimit", "nproc=3"),
+                ("shm-size", "1m"),
+                ("target", "t"),
+                ("provenance", "mode=max"),
+                ("file", "f"),
+            ])
+        };
+        let from = BuildPlace {
+            kind: "registry".to_owned(),
+            attributes: BTreeMap::from([("ref".to_owned(), "r.example/cache".to_owned())]),
+        };
+        let output = BuildPlace { kind: "docker".to_owned(), ..BuildPlace::default() };
+        let inputs = vec![("filename".to_owned(), "x".to_owned())];
+        let asked = question(&request, inputs, &output, [std::slice::from_ref(&from), &[]]).unwrap();
+        let told: BTreeMap<&str, &str> =
+            asked.frontend_attrs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        let expected = BTreeMap::from([
+            ("build-arg:A", "b=c"),
+            ("label:k", ""),
+            ("force-network-mode", "host"),
+            ("add-hosts", "x=::1,y=10.0.0.1"),
+            ("ulimit", "nofile=1:2,nproc=3"),
+            ("shm-size", "1048576"),
+            ("target", "t"),
+            ("attest:provenance", "mode=max"),
+            ("no-cache", ""),
+            ("image-resolve-mode", "pull"),
+            ("filename", "x"),
+            ("cache-imports", r#"[{"Type":"registry","Attrs":{"ref":"r.example/cache"}}]"#),
+        ]);
+        assert_eq!(told, expected);
+        assert_eq!(asked.entitlements, [HOST_NETWORK]);
+        assert_eq!(asked.exporters[0].attrs["name"], "docker.io/library/a:latest,r.example/b:2");
+        assert_eq!(asked.exporter_attrs_deprecated, asked.exporters[0].attrs);
+        assert_eq!(names(&asked.exporters[0].attrs), request.tags);
+    }
+
+    #[test]
+    fn what_buildkit_cannot_do_is_refused_by_its_name() {
+        for (name, value) in [("memory", "1g"), ("network", "app"), ("shm-size", "x"), ("add-host", "x")] {
+            assert!(attributes(&request(&[(name, value)])).is_err(), "{name}");
+        }
+        let squashed = BuildImage { squash: true, ..BuildImage::default() };
+        assert!(attributes(&squashed).unwrap_err().to_string().contains("--squash"));
+    }
+}

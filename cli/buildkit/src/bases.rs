@@ -1,0 +1,86 @@
+//! The images that a Dockerfile stands on, as far as it names them plainly. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The images of `FROM` and of `COPY --from`, without the Dockerfile's own stages. `arguments` are those of the build, as
+/// `NAME=VALUE`. What cannot be told is left to whoever builds.
+pub(crate) fn named_in(dockerfile: &str, arguments: &[&str]) -> BTreeSet<String> {
+    let given: BTreeMap<&str, &str> = arguments.iter().filter_map(|argument| argument.split_once('=')).collect();
+    let mut variables: BTreeMap<String, String> = BTreeMap::new();
+    let (mut stages, mut images, mut has_begun) = (BTreeSet::new(), BTreeSet::new(), false);
+    let whole = dockerfile.replace("\\\r\n", " ").replace("\\\n", " ");
+    for line in whole.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        let mut words = line.split_whitespace();
+        let instruction = words.next().unwrap_or_default().to_ascii_uppercase();
+        let image = match instruction.as_str() {
+            "ARG" if !has_begun => {
+                for word in words {
+                    let (name, default) =
+                        word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+                    let value = given.get(name).copied().or(default.map(|value| value.trim_matches(['"', '\''])));
+                    variables.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+                }
+                None
+            }
+            "FROM" => {
+                has_begun = true;
+                let words: Vec<&str> = words.filter(|word| !word.starts_with("--")).collect();
+                let image = words.first().and_then(|word| expanded(word, &variables));
+                let image = image.filter(|image| !stages.contains(&image.to_lowercase()));
+                if let [_, link, stage, ..] = words.as_slice()
+                    && link.eq_ignore_ascii_case("as")
+                {
+                    stages.insert(stage.to_lowercase());
+                }
+                image
+            }
+            "COPY" => {
+                let from = words.find_map(|word| word.strip_prefix("--from="));
+                let is_stage = |name: &str| stages.contains(&name.to_lowercase()) || name.parse::<usize>().is_ok();
+                from.filter(|name| !is_stage(name)).and_then(|name| expanded(name, &variables))
+            }
+            _ => None,
+        };
+        images.extend(image.filter(|image| image != "scratch"));
+    }
+    images
+}
+
+/// A word with its variables replaced; `None` where one is not known.
+fn expanded(word: &str, variables: &BTreeMap<String, String>) -> Option<String> {
+    let mut text = String::new();
+    let mut rest = word;
+    while let Some((before, after)) = rest.split_once('$') {
+        text.push_str(before);
+        let (name, default, behind) = match after.strip_prefix('{') {
+            Some(inside) => {
+                let (inside, behind) = inside.split_once('}')?;
+                let (name, default) = inside.split_once(":-").map_or((inside, None), |(name, text)| (name, Some(text)));
+                (name, default, behind)
+            }
+            None => {
+                let end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(after.len());
+                (&after[..end], None, &after[end..])
+            }
+        };
+        text.push_str(variables.get(name).map(String::as_str).or(default)?);
+        rest = behind;
+    }
+    Some(text + rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_are_told_from_stages() {
+        let dockerfile = "# FROM nothing\nARG VERSION=1\nARG BASE=\"alpine\"\nARG UNSET\n\
+            FROM --platform=linux/amd64 golang:${VERSION} AS build\nARG BASE=late\nFROM $BASE \\\n  as Final\n\
+            COPY --from=build /a /a\nCOPY --chown=1 --from=nginx:2 /b /b\nCOPY --from=0 /c /c\n\
+            FROM scratch\nfrom final\nFROM x:$UNSET\nFROM y${UNSET:-z}\n";
+        let images: Vec<String> = named_in(dockerfile, &["VERSION=9", "OTHER"]).into_iter().collect();
+        assert_eq!(images, ["alpine", "golang:9", "nginx:2", "yz"]);
+        assert!(named_in("FROM ${x\nFROM\nCOPY", &[]).is_empty());
+    }
+}

@@ -1,0 +1,273 @@
+//! A directory as BuildKit is shown it: its files in order, less those that were not asked for.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, File, Metadata};
+use std::hash::{DefaultHasher, Hasher};
+use std::io::{Cursor, ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use bollard_buildkit_proto::fsutil::types::Stat;
+use rustix::fs::{FileType, Mode, OFlags, major, minor, open};
+
+use super::patterns::Patterns;
+use skep_base::error::{Error, Result};
+
+/// What makes a program more than its file; all other attributes are this machine's.
+const CAPABILITY: &str = "security.capability";
+/// Go's bits for what holds nothing: directories, links, devices and pipes.
+const NO_FILE: u32 = 1 << 31 | 1 << 27 | 1 << 26 | 1 << 25;
+
+/// Where files are that BuildKit may ask for.
+#[derive(Debug, Clone)]
+pub(crate) enum Directory {
+    /// On this machine.
+    Here(PathBuf),
+    /// Nowhere else: files by their names, with what they hold.
+    Made(BTreeMap<String, Vec<u8>>),
+}
+
+impl Directory {
+    /// Its files as they are described to BuildKit, a directory before what is in it.
+    pub(crate) fn list(&self, wanted: &Wanted) -> Result<Vec<Stat>> {
+        let root = match self {
+            Self::Here(root) => root,
+            Self::Made(files) => {
+                let described = files.iter().map(|(name, content)| Stat {
+                    path: name.clone(),
+                    mode: 0o644,
+                    size: signed(content.len() as u64),
+                    mod_time: made_time(content),
+                    ..Stat::default()
+                });
+                return Ok(described.collect());
+            }
+        };
+        let mut walk = Walk { root, wanted, above: Vec::new(), names: HashMap::new(), found: Vec::new() };
+        walk.enter("")?;
+        Ok(walk.found)
+    }
+
+    /// What a file holds.
+    pub(crate) fn open(&self, name: &str) -> Result<Box<dyn Read + Send>> {
+        match self {
+            Self::Here(root) => {
+                let path = root.join(name);
+                // It may have become a link since it was listed.
+                let file = open(&path, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+                Ok(Box::new(File::from(file.map_err(|error| Error::file("read", &path)(error.into()))?)))
+            }
+            Self::Made(files) => Ok(Box::new(Cursor::new(files.get(name).cloned().unwrap_or_default()))),
+        }
+    }
+}
+
+/// Whether something that was listed has content to be asked for.
+pub(crate) fn is_file(listed: &Stat) -> bool {
+    listed.mode & NO_FILE == 0
+}
+
+/// Which files are asked for.
+#[derive(Debug, Default)]
+pub(crate) struct Wanted {
+    /// Unless it is all of them.
+    pub only: Option<Patterns>,
+    /// Less these.
+    pub left_out: Patterns,
+}
+
+impl Wanted {
+    fn has(&self, path: &str) -> bool {
+        self.only.as_ref().is_none_or(|only| only.has(path)) && !self.left_out.has(path)
+    }
+
+    fn may_have_below(&self, directory: &str) -> bool {
+        self.only.as_ref().is_none_or(|only| only.has(directory) || only.may_have_below(directory))
+            && (!self.left_out.has(directory) || self.left_out.may_spare_below(directory))
+    }
+}
+
+struct Walk<'a> {
+    root: &'a Path,
+    wanted: &'a Wanted,
+    /// The directories on the way that are sent only if something in them is.
+    above: Vec<(String, Metadata)>,
+    /// What a file with several names was called first.
+    names: HashMap<(u64, u64), String>,
+    found: Vec<Stat>,
+}
+
+impl Walk<'_> {
+    fn enter(&mut self, directory: &str) -> Result<()> {
+        let path = self.root.join(directory);
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&path).map_err(Error::file("list", &path))? {
+            names.push(entry.map_err(Error::file("list", &path))?.file_name());
+        }
+        names.sort();
+        for name in names {
+            let Some(name) = name.to_str() else {
+                let name = path.join(name);
+                return Err(Error::bad_argument(format!("{} cannot be sent: its name is not UTF-8", name.display())));
+            };
+            match directory {
+                "" => self.visit(name.to_owned())?,
+                directory => self.visit(format!("{directory}/{name}"))?,
+            }
+        }
+        Ok(())
+    }
+
+    fn visit(&mut self, name: String) -> Result<()> {
+        let path = self.root.join(&name);
+        let status = match fs::symlink_metadata(&path) {
+            Ok(status) => status,
+            // Gone since it was listed.
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(Error::file("read", &path)(error)),
+        };
+        let (is_directory, is_wanted) = (status.is_dir(), self.wanted.has(&name));
+        if is_wanted {
+            for (name, status) in std::mem::take(&mut self.above) {
+                self.describe(name, &status)?;
+            }
+            self.describe(name.clone(), &status)?;
+        }
+        if is_directory && self.wanted.may_have_below(&name) {
+            if !is_wanted {
+                self.above.push((name.clone(), status));
+            }
+            self.enter(&name)?;
+            self.above.pop_if(|(above, _)| *above == name);
+        }
+        Ok(())
+    }
+
+    fn describe(&mut self, name: String, status: &Metadata) -> Result<()> {
+        let path = self.root.join(&name);
+        let kind = FileType::from_raw_mode(status.mode());
+        // Whoever made it listens here, not in an image.
+        if kind == FileType::Socket {
+            return Ok(());
+        }
+        let mut described = Stat {
+            mode: go_mode(status.mode()),
+            mod_time: status.mtime().saturating_mul(1_000_000_000).saturating_add(status.mtime_nsec()),
+            ..Stat::default()
+        };
+        match kind {
+            FileType::Directory => {}
+            FileType::Symlink => {
+                let link = fs::read_link(&path).map_err(Error::file("read", &path))?;
+                described.linkname = link.to_string_lossy().into_owned();
+                described.size = signed(status.size());
+            }
+            _ => self.describe_file(&name, status, &mut described),
+        }
+        described.path = name;
+        self.found.push(described);
+        Ok(())
+    }
+
+    fn describe_file(&mut self, name: &str, status: &Metadata, described: &mut Stat) {
+        if status.nlink() > 1 {
+            let first = self.names.entry((status.dev(), status.ino())).or_insert_with(|| name.to_owned());
+            if first != name {
+                described.linkname.clone_from(first);
+                return;
+            }
+        }
+        described.size = signed(status.size());
+        described.devmajor = major(status.rdev()).into();
+        described.devminor = minor(status.rdev()).into();
+        if let Some(capability) = xattr::get(self.root.join(name), CAPABILITY).unwrap_or_default() {
+            described.xattrs.insert(CAPABILITY.to_owned(), capability);
+        }
+    }
+}
+
+fn signed(size: u64) -> i64 {
+    i64::try_from(size).unwrap_or(i64::MAX)
+}
+
+/// BuildKit keeps what it was sent before for a file of the same size and time: another content has another time.
+fn made_time(content: &[u8]) -> i64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(content);
+    // Before 2007, which every file system can keep.
+    signed(hasher.finish() >> 4)
+}
+
+/// A mode as Go has it, which BuildKit is written in: its own bits for whatever is not a permission.
+fn go_mode(mode: u32) -> u32 {
+    let kind = match FileType::from_raw_mode(mode) {
+        FileType::Directory => 1 << 31,
+        FileType::Symlink => 1 << 27,
+        FileType::BlockDevice => 1 << 26,
+        FileType::CharacterDevice => 1 << 26 | 1 << 21,
+        FileType::Fifo => 1 << 25,
+        _ => 0,
+    };
+    let special: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
+    let special = special.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, own)| own).sum::<u32>();
+    kind | special | (mode & 0o777)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    fn listed(root: &Path, only: Option<&[&str]>, left_out: &[&str]) -> Vec<String> {
+        let wanted = Wanted {
+            only: only.map(|only| Patterns::read(only).unwrap()),
+            left_out: Patterns::read(left_out).unwrap(),
+        };
+        let found = Directory::Here(root.to_owned()).list(&wanted).unwrap();
+        found.into_iter().map(|file| file.path).collect()
+    }
+
+    #[test]
+    fn directories_come_before_what_is_in_them_and_only_for_something() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        for name in ["a/x/deep", "a/y", "a.txt", "b/x"] {
+            fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
+            fs::write(root.join(name), name).unwrap();
+        }
+        let _socket = UnixListener::bind(root.join("socket")).unwrap();
+        assert_eq!(listed(root, None, &[]), ["a", "a/x", "a/x/deep", "a/y", "a.txt", "b", "b/x"]);
+        assert_eq!(listed(root, Some(&["a/x/deep", "b/none"]), &[]), ["a", "a/x", "a/x/deep"]);
+        assert_eq!(listed(root, None, &["a", "!a/y", "*.txt"]), ["a", "a/y", "b", "b/x"]);
+        assert_eq!(listed(root, Some(&["a"]), &["**/x"]), ["a", "a/y"]);
+    }
+
+    #[test]
+    fn files_are_described_as_go_would() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        fs::write(root.join("a"), "four").unwrap();
+        fs::set_permissions(root.join("a"), fs::Permissions::from_mode(0o4755)).unwrap();
+        fs::hard_link(root.join("a"), root.join("b")).unwrap();
+        symlink("a", root.join("c")).unwrap();
+        let found = Directory::Here(root.to_owned()).list(&Wanted::default()).unwrap();
+        let facts: Vec<_> = found.iter().map(|file| (file.mode, file.size, file.linkname.as_str(), file.uid)).collect();
+        let program = 1 << 23 | 0o755;
+        assert_eq!(facts, [(program, 4, "", 0), (program, 0, "a", 0), (1 << 27 | 0o777, 1, "a", 0)]);
+        assert_eq!(go_mode(0o041_777), 1 << 31 | 1 << 20 | 0o777);
+        assert_eq!(go_mode(0o020_600), 1 << 26 | 1 << 21 | 0o600);
+    }
+
+    #[test]
+    fn a_made_file_that_has_changed_does_not_look_the_same() {
+        let listed = |text: &str| {
+            let files = BTreeMap::from([("Dockerfile".to_owned(), text.as_bytes().to_vec())]);
+            Directory::Made(files).list(&Wanted::default()).unwrap()
+        };
+        assert_eq!(listed("FROM a"), listed("FROM a"));
+        assert_ne!(listed("FROM a"), listed("FROM b"));
+    }
+}

@@ -1,0 +1,93 @@
+//! The session's `FileSend`: what a build has made comes as an archive, and is put where it belongs while it comes.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bollard_buildkit_proto::moby::filesync::v1::BytesMessage;
+use bollard_buildkit_proto::moby::filesync::v1::file_send_server::FileSend;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use skep_image::{ImageId, Reference};
+use skep_runtime::unpack_here;
+use tokio_util::io::SyncIoBridge;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::parts::{bytes_of, refusal};
+use crate::ImageLoader;
+use skep_base::blocking::aside;
+use skep_base::error::{Error, Result};
+
+/// Where what a build has made goes.
+#[derive(Debug)]
+pub enum BuildTarget {
+    /// To this machine's images.
+    Images,
+    /// Into a file, as the archive that it is.
+    Archive(File),
+    /// Its files, into a directory.
+    Directory(PathBuf),
+    /// Where BuildKit itself brings it: to a registry, or nowhere.
+    Elsewhere,
+}
+
+/// Takes what a build has made, once.
+#[derive(Debug)]
+pub(crate) struct Export {
+    loader: Arc<dyn ImageLoader>,
+    target: Mutex<BuildTarget>,
+    /// What an image may be called here, whatever BuildKit calls it.
+    names: Vec<Reference>,
+    image: Mutex<Option<ImageId>>,
+}
+
+impl Export {
+    pub(crate) fn new(loader: Arc<dyn ImageLoader>, target: BuildTarget, names: Vec<Reference>) -> Self {
+        Self { loader, target: Mutex::new(target), names, image: Mutex::default() }
+    }
+
+    /// The image that was made, if it came to this machine's.
+    pub(crate) fn image(&self) -> Option<ImageId> {
+        *self.image.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take(&self, mut archive: impl Read) -> Result<()> {
+        let mut target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        match std::mem::replace(&mut *target, BuildTarget::Elsewhere) {
+            BuildTarget::Images => {
+                let image = self.loader.load_built_image(&mut archive, &self.names)?;
+                *self.image.lock().unwrap_or_else(PoisonError::into_inner) = image;
+            }
+            BuildTarget::Archive(mut file) => {
+                io::copy(&mut archive, &mut file).map_err(Error::Pipe)?;
+            }
+            BuildTarget::Directory(path) => {
+                fs::create_dir_all(&path).map_err(Error::file("create", &path))?;
+                unpack_here(&path.to_string_lossy(), false, &mut archive).map_err(Error::file("write to", &path))?;
+            }
+            BuildTarget::Elsewhere => {}
+        }
+        // An archive goes on after its end, and BuildKit minds who does not hear it out.
+        io::copy(&mut archive, &mut io::sink()).map_err(Error::Pipe)?;
+        Ok(())
+    }
+}
+
+/// [`Export`], as BuildKit calls it.
+pub(crate) struct Exports(pub Arc<Export>);
+
+#[tonic::async_trait]
+impl FileSend for Exports {
+    type DiffCopyStream = BoxStream<'static, Result<BytesMessage, Status>>;
+
+    async fn diff_copy(
+        &self,
+        request: Request<Streaming<BytesMessage>>,
+    ) -> Result<Response<Self::DiffCopyStream>, Status> {
+        let archive = SyncIoBridge::new(bytes_of(request.into_inner(), |part| part.data));
+        let export = self.0.clone();
+        aside(move || export.take(archive)).await.map_err(|error| refusal(&error))?;
+        Ok(Response::new(stream::empty().boxed()))
+    }
+}

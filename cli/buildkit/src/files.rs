@@ -1,0 +1,222 @@
+//! The session's `FileSync`: BuildKit asks for the files of a directory, and then for what some of them hold.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+
+use bollard_buildkit_proto::fsutil::types::packet::PacketType;
+use bollard_buildkit_proto::fsutil::types::{Packet, Stat};
+use bollard_buildkit_proto::moby::filesync::v1::file_sync_server::FileSync;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
+use percent_encoding::percent_decode_str;
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::directory::{Directory, Wanted, is_file};
+use super::links::followed;
+use super::parts::{in_parts, refusal, sending};
+use super::patterns::Patterns;
+use skep_base::blocking::aside;
+use skep_base::error::{Error, Result};
+
+/// The directories that a build may see, by the names that it has for them.
+#[derive(Debug)]
+pub(crate) struct Files(pub BTreeMap<String, Directory>);
+
+#[tonic::async_trait]
+impl FileSync for Files {
+    type DiffCopyStream = BoxStream<'static, Result<Packet, Status>>;
+    type TarStreamStream = BoxStream<'static, Result<Packet, Status>>;
+
+    async fn diff_copy(&self, request: Request<Streaming<Packet>>) -> Result<Response<Self::DiffCopyStream>, Status> {
+        let asked = Asked::read(request.metadata());
+        let Some(directory) = self.0.get(&asked.directory).cloned() else {
+            return Err(Status::not_found(format!("the build has no directory {:?}", asked.directory)));
+        };
+        let requests = request.into_inner();
+        Ok(Response::new(sending(|sender| async move {
+            let listed = directory.clone();
+            let files = aside(move || listed.list(&asked.wanted(&listed)?)).await.map_err(|error| refusal(&error))?;
+            // Each file is asked for once, and then there is the end.
+            let (hearing, heard) = mpsc::channel(files.len() + 1);
+            // Cancel safe: when either has ended, the other has nothing left to do.
+            tokio::select! {
+                shared = share(directory, files, heard, sender) => shared,
+                lost = hear(requests, hearing) => Err(lost),
+            }
+        })))
+    }
+
+    async fn tar_stream(
+        &self,
+        _request: Request<Streaming<Packet>>,
+    ) -> Result<Response<Self::TarStreamStream>, Status> {
+        Err(Status::unimplemented("files are sent one by one"))
+    }
+}
+
+/// Takes each request as soon as it comes, so that few wait in the connection: the number of a file, or `None` for the end.
+async fn hear(
+    mut requests: impl Stream<Item = Result<Packet, Status>> + Unpin,
+    hearing: mpsc::Sender<Option<u32>>,
+) -> Status {
+    while let Some(request) = requests.next().await {
+        let packet = match request {
+            Ok(packet) => packet,
+            Err(status) => return status,
+        };
+        let wanted = match packet.r#type() {
+            PacketType::PacketReq => Some(packet.id),
+            PacketType::PacketFin => None,
+            PacketType::PacketErr => return Status::aborted(String::from_utf8_lossy(&packet.data)),
+            PacketType::PacketStat | PacketType::PacketData => continue,
+        };
+        if let Err(TrySendError::Full(_)) = hearing.try_send(wanted) {
+            return Status::resource_exhausted("more files are asked for than there are");
+        }
+    }
+    drop(hearing);
+    pending().await
+}
+
+/// Tells of all files, then sends those that are asked for, until BuildKit has everything.
+async fn share(
+    directory: Directory,
+    files: Vec<Stat>,
+    mut requests: mpsc::Receiver<Option<u32>>,
+    sender: mpsc::Sender<Packet>,
+) -> Result<(), Status> {
+    for file in &files {
+        give(&sender, PacketType::PacketStat, Some(file.clone())).await?;
+    }
+    give(&sender, PacketType::PacketStat, None).await?;
+    while let Some(wanted) = requests.recv().await {
+        let Some(id) = wanted else { return give(&sender, PacketType::PacketFin, None).await };
+        let file = usize::try_from(id).ok().and_then(|at| files.get(at)).filter(|file| is_file(file));
+        let name = file.ok_or_else(|| Status::invalid_argument("there is no such file"))?.path.clone();
+        let (directory, sender) = (directory.clone(), sender.clone());
+        let sent = aside(move || send(&directory, &name, id, &sender)).await;
+        sent.map_err(|error| refusal(&error))?;
+    }
+    Ok(())
+}
+
+async fn give(sender: &mpsc::Sender<Packet>, kind: PacketType, stat: Option<Stat>) -> Result<(), Status> {
+    let packet = Packet { r#type: kind.into(), stat, ..Packet::default() };
+    sender.send(packet).await.map_err(|_| Status::cancelled("nobody reads any more"))
+}
+
+/// Sends what a file holds, and an empty part for its end.
+fn send(directory: &Directory, name: &str, id: u32, sender: &mpsc::Sender<Packet>) -> Result<()> {
+    let part = |data| Packet { r#type: PacketType::PacketData.into(), id, data, ..Packet::default() };
+    let sent = in_parts(directory.open(name)?, |data| sender.blocking_send(part(data)).is_ok());
+    sent.map_err(Error::file("read", name.as_ref()))?;
+    // Who does not read any more needs no end.
+    sender.blocking_send(part(Vec::new())).ok();
+    Ok(())
+}
+
+/// What a request says of itself.
+#[derive(Debug, PartialEq, Eq)]
+struct Asked {
+    directory: String,
+    only: Vec<String>,
+    left_out: Vec<String>,
+    /// Files, with whatever links to them lead to.
+    followed: Vec<String>,
+}
+
+impl Asked {
+    fn read(metadata: &MetadataMap) -> Self {
+        let values = |key: &str| {
+            let is_encoded = metadata.contains_key(format!("{key}-encoded"));
+            let values = metadata.get_all(key).iter().filter_map(|value| value.to_str().ok());
+            let read = |value: &str| match is_encoded {
+                true => percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned(),
+                false => value.to_owned(),
+            };
+            values.map(read).collect::<Vec<_>>()
+        };
+        Self {
+            directory: values("dir-name").into_iter().next().unwrap_or_default(),
+            only: values("include-patterns"),
+            left_out: values("exclude-patterns"),
+            followed: values("followpaths"),
+        }
+    }
+
+    fn wanted(&self, directory: &Directory) -> Result<Wanted> {
+        let read = |patterns: &[String]| {
+            let unclear = |error| Error::bad_argument(format!("a pattern of files cannot be understood: {error}"));
+            Patterns::read(patterns).map_err(unclear)
+        };
+        let mut only = self.only.clone();
+        if let Directory::Here(root) = directory {
+            only.extend(followed(root, &self.followed).into_iter().flatten());
+        }
+        let only = (!only.is_empty()).then(|| read(&only)).transpose()?;
+        Ok(Wanted { only, left_out: read(&self.left_out)? })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use futures::stream;
+    use tonic::Code;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_what_files_hold_is_sent() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("a"), "four").unwrap();
+        symlink("/etc/passwd", directory.path().join("b")).unwrap();
+        let here = Directory::Here(directory.path().to_owned());
+        for (id, is_sent) in [(0, true), (1, false), (2, false)] {
+            let files = here.list(&Wanted::default()).unwrap();
+            let (hearing, heard) = mpsc::channel(2);
+            let (sender, _receiver) = mpsc::channel(8);
+            hearing.try_send(Some(id)).unwrap();
+            hearing.try_send(None).unwrap();
+            assert_eq!(share(here.clone(), files, heard, sender).await.is_ok(), is_sent, "{id}");
+        }
+        assert!(here.open("a").is_ok() && here.open("b").is_err());
+    }
+
+    #[tokio::test]
+    async fn who_asks_for_more_than_there_is_is_not_heard_out() {
+        let (hearing, _heard) = mpsc::channel(1);
+        let request = Packet { r#type: PacketType::PacketReq.into(), ..Packet::default() };
+        let requests = stream::iter([Ok(request.clone()), Ok(request)]);
+        assert_eq!(hear(requests, hearing).await.code(), Code::ResourceExhausted);
+    }
+
+    #[test]
+    fn a_request_says_which_files_it_is_about() {
+        let mut metadata = MetadataMap::new();
+        for (key, value) in [
+            ("dir-name", "context"),
+            ("exclude-patterns", "*.log"),
+            ("exclude-patterns", "a b"),
+            ("followpaths", "%C3%BC+x"),
+            ("followpaths-encoded", "1"),
+        ] {
+            metadata.append(key, value.parse().unwrap());
+        }
+        let asked = Asked::read(&metadata);
+        assert_eq!((asked.directory.as_str(), asked.only.len()), ("context", 0));
+        assert_eq!(
+            (asked.left_out.as_slice(), asked.followed.as_slice()),
+            (["*.log".to_owned(), "a b".to_owned()].as_slice(), ["ü x".to_owned()].as_slice())
+        );
+        let made = Directory::Made(BTreeMap::from([("Dockerfile".to_owned(), b"FROM scratch".to_vec())]));
+        let found = made.list(&asked.wanted(&made).unwrap()).unwrap();
+        assert_eq!((found[0].path.as_str(), found[0].size), ("Dockerfile", 12));
+    }
+}

@@ -1,0 +1,218 @@
+//! What a build is made of: where its files and its Dockerfile are, and how BuildKit is told.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use skep_image::Digest;
+
+use super::directory::Directory;
+use crate::BuildImage;
+use skep_base::error::{Error, Result};
+
+/// What BuildKit calls the directory of files, and that of the Dockerfile.
+const CONTEXT: &str = "context";
+const DOCKERFILE: &str = "dockerfile";
+/// What stands for the standard input.
+const INPUT: &str = "-";
+/// Where BuildKit finds what the session sends as one piece.
+const UPLOAD: &str = "http://buildkit-session/context";
+/// How archives begin, and where: tar's own, gzip, bzip2, xz and zstd.
+const ARCHIVES: [(usize, &[u8]); 5] =
+    [(257, b"ustar"), (0, b"\x1f\x8b"), (0, b"BZh"), (0, b"\xfd7zXZ\0"), (0, b"\x28\xb5\x2f\xfd")];
+const HEADER_BYTES: u64 = 512;
+
+/// What is sent, and what the Dockerfile's frontend is told of it.
+#[derive(Default)]
+pub(crate) struct Inputs {
+    pub attributes: Vec<(String, String)>,
+    pub directories: BTreeMap<String, Directory>,
+    pub upload: Option<Box<dyn Read + Send>>,
+    /// The same for builds of the same directory, of which BuildKit keeps what it was sent.
+    pub shared: String,
+}
+
+impl Inputs {
+    /// `input` is what `-` stands for.
+    pub(crate) fn of(request: &BuildImage, input: Box<dyn Read + Send>) -> Result<Self> {
+        let mut inputs = Self::default();
+        let file = request.values("file").last();
+        match (request.context.as_str(), file) {
+            (INPUT, Some(INPUT)) => {
+                return Err(Error::bad_argument("can't use stdin for both build context and dockerfile"));
+            }
+            (INPUT, file) => inputs.take_input(input, file)?,
+            (context, file) if Path::new(context).is_dir() => {
+                let path = std::path::absolute(context).map_err(Error::file("find", context.as_ref()))?;
+                inputs.shared = Digest::of(path.as_os_str().as_encoded_bytes()).hex();
+                match file {
+                    Some(INPUT) => inputs.take_dockerfile(input)?,
+                    Some(file) => inputs.find_dockerfile(context.as_ref(), file)?,
+                    None => inputs.look_for_dockerfile(context.as_ref()),
+                }
+                inputs.directories.insert(CONTEXT.to_owned(), Directory::Here(path));
+            }
+            (context, file) if is_remote(context) => {
+                inputs.tell(CONTEXT, context);
+                match file {
+                    Some(INPUT) => inputs.take_dockerfile(input)?,
+                    Some(file) => inputs.tell("filename", file),
+                    None => {}
+                }
+            }
+            (context, _) => {
+                return Err(Error::bad_argument(format!("unable to prepare context: path {context:?} not found")));
+            }
+        }
+        request.values("build-context").try_for_each(|named| inputs.add(named))?;
+        Ok(inputs)
+    }
+
+    fn tell(&mut self, name: impl Into<String>, value: impl Into<String>) {
+        self.attributes.push((name.into(), value.into()));
+    }
+
+    /// An archive of files, or a Dockerfile that needs none.
+    fn take_input(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
+        let mut start = Vec::new();
+        input.by_ref().take(HEADER_BYTES).read_to_end(&mut start).map_err(Error::Pipe)?;
+        let is_archive =
+            ARCHIVES.iter().any(|(at, magic)| start.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
+        let input = Box::new(io::Cursor::new(start).chain(input));
+        if !is_archive {
+            if file.is_some() {
+                return Err(Error::bad_argument("both stdin and --file are Dockerfiles: which one is to be built?"));
+            }
+            self.directories.insert(CONTEXT.to_owned(), Directory::Made(BTreeMap::new()));
+            return self.take_dockerfile(input);
+        }
+        self.tell(CONTEXT, UPLOAD);
+        if let Some(file) = file {
+            self.tell("filename", file);
+        }
+        self.upload = Some(input);
+        Ok(())
+    }
+
+    fn take_dockerfile(&mut self, mut input: impl Read) -> Result<()> {
+        let mut text = Vec::new();
+        input.read_to_end(&mut text).map_err(Error::Pipe)?;
+        let files = BTreeMap::from([("Dockerfile".to_owned(), text)]);
+        self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
+        // Also where the files are elsewhere.
+        self.tell("dockerfilekey", DOCKERFILE);
+        Ok(())
+    }
+
+    fn find_dockerfile(&mut self, context: &Path, file: &str) -> Result<()> {
+        let places = [PathBuf::from(file), context.join(file)];
+        let found = places.iter().find(|path| path.is_file());
+        let found = found.ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}")))?;
+        let name = found.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let mut files = BTreeMap::from([(name.clone(), fs::read(found).map_err(Error::file("read", found))?)]);
+        // Whatever else is beside it is none of BuildKit's business.
+        let ignored = format!("{name}.dockerignore");
+        let path = found.with_file_name(&ignored);
+        if path.is_file() {
+            files.insert(ignored, fs::read(&path).map_err(Error::file("read", &path))?);
+        }
+        self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
+        self.tell("filename", name);
+        Ok(())
+    }
+
+    /// The names of buildah's, too.
+    fn look_for_dockerfile(&mut self, context: &Path) {
+        self.directories.insert(DOCKERFILE.to_owned(), Directory::Here(context.to_owned()));
+        if !context.join("Dockerfile").exists() && context.join("Containerfile").exists() {
+            self.tell("filename", "Containerfile");
+        }
+    }
+
+    /// `NAME=PLACE`
+    fn add(&mut self, named: &str) -> Result<()> {
+        let invalid = || Error::bad_argument(format!("invalid context value: {named}, expected key=value"));
+        let (name, place) = named.split_once('=').ok_or_else(invalid)?;
+        self.tell("frontend.caps", "moby.buildkit.frontend.contexts+forward");
+        if is_remote(place) {
+            self.tell(format!("context:{name}"), place);
+            return Ok(());
+        }
+        if !Path::new(place).is_dir() {
+            return Err(Error::bad_argument(format!(
+                "failed to get build context {name}: there is no directory {place}"
+            )));
+        }
+        // No name is that of the build's own directories.
+        let key = format!("named-{name}");
+        self.tell(format!("context:{name}"), format!("local:{key}"));
+        self.directories.insert(key, Directory::Here(place.into()));
+        Ok(())
+    }
+}
+
+/// Whether BuildKit fetches it: addresses of files and of repositories, and images.
+fn is_remote(place: &str) -> bool {
+    place.contains("://") || ["git@", "github.com/", "target:"].iter().any(|beginning| place.starts_with(beginning))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::super::directory::Wanted;
+    use super::*;
+
+    fn inputs(context: &str, options: &[(&str, &str)], input: &[u8]) -> Result<Inputs> {
+        let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let request = BuildImage { context: context.to_owned(), options, ..BuildImage::default() };
+        Inputs::of(&request, Box::new(io::Cursor::new(input.to_vec())))
+    }
+
+    fn told(inputs: &Inputs, name: &str) -> Option<String> {
+        inputs.attributes.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone())
+    }
+
+    fn dockerfile(inputs: &Inputs) -> String {
+        let mut text = String::new();
+        let name = told(inputs, "filename").unwrap_or_else(|| "Dockerfile".to_owned());
+        inputs.directories[DOCKERFILE].open(&name).unwrap().read_to_string(&mut text).unwrap();
+        text
+    }
+
+    #[test]
+    fn a_dockerfile_is_found_wherever_it_is() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().to_str().unwrap();
+        fs::write(directory.path().join("Containerfile"), "FROM a").unwrap();
+        fs::create_dir(directory.path().join("sub")).unwrap();
+        fs::write(directory.path().join("sub/other"), "FROM b").unwrap();
+        assert_eq!(dockerfile(&inputs(path, &[], b"").unwrap()), "FROM a");
+        fs::write(directory.path().join("sub/other.dockerignore"), "*").unwrap();
+        fs::write(directory.path().join("sub/secret"), "x").unwrap();
+        let named = inputs(path, &[("file", "sub/other")], b"").unwrap();
+        let sent = named.directories[DOCKERFILE].list(&Wanted::default()).unwrap();
+        assert_eq!(sent.iter().map(|file| file.path.as_str()).collect::<Vec<_>>(), ["other", "other.dockerignore"]);
+        assert_eq!(dockerfile(&named), "FROM b");
+        assert_eq!(dockerfile(&inputs(path, &[("file", "-")], b"FROM c").unwrap()), "FROM c");
+        let piped = inputs("-", &[], b"FROM d").unwrap();
+        assert_eq!((dockerfile(&piped).as_str(), piped.upload.is_none()), ("FROM d", true));
+        assert!(inputs(path, &[("file", "none")], b"").is_err() && inputs("/nowhere", &[], b"").is_err());
+    }
+
+    #[test]
+    fn what_is_elsewhere_or_comes_as_an_archive_is_not_looked_at_here() {
+        let archive = inputs("-", &[("file", "x/Dockerfile")], b"\x1f\x8b rest").unwrap();
+        assert_eq!((told(&archive, CONTEXT).as_deref(), archive.directories.len()), (Some(UPLOAD), 0));
+        let mut sent = Vec::new();
+        archive.upload.unwrap().read_to_end(&mut sent).unwrap();
+        assert_eq!(sent, b"\x1f\x8b rest");
+        let remote =
+            inputs("https://example.org/x.git#main", &[("build-context", "base=docker-image://a")], b"").unwrap();
+        assert_eq!(told(&remote, CONTEXT).as_deref(), Some("https://example.org/x.git#main"));
+        assert_eq!(told(&remote, "context:base").as_deref(), Some("docker-image://a"));
+        let named = inputs("git@example.org:x", &[("build-context", "docs=/tmp")], b"").unwrap();
+        assert_eq!(told(&named, "context:docs").as_deref(), Some("local:named-docs"));
+        assert!(named.directories.contains_key("named-docs"));
+    }
+}

@@ -1,0 +1,88 @@
+//! Links on the way to what a Dockerfile copies: what they lead to is sent, too.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use super::patterns::{Patterns, cleaned, is_pattern};
+
+/// What has to be sent of a directory for these paths to be there; `None`: all of it.
+pub(crate) fn followed(root: &Path, paths: &[String]) -> Option<BTreeSet<String>> {
+    let mut links = Links { root, found: BTreeSet::new() };
+    paths.iter().for_each(|path| links.follow(path));
+    (!links.found.contains("")).then_some(links.found)
+}
+
+struct Links<'a> {
+    root: &'a Path,
+    found: BTreeSet<String>,
+}
+
+impl Links<'_> {
+    fn follow(&mut self, path: &str) {
+        let path = cleaned(path);
+        let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
+        for end in ends {
+            let (current, rest) = path.split_at(end);
+            let targets = self.targets(current);
+            if targets.is_empty() && !rest.is_empty() {
+                continue;
+            }
+            // A link that was found before may lead in a circle.
+            if self.found.insert(current.to_owned()) {
+                targets.iter().for_each(|target| self.follow(&format!("{target}{rest}")));
+            }
+            return;
+        }
+    }
+
+    /// Where the links lead that go by this name; no link leads out of the directory.
+    fn targets(&self, path: &str) -> Vec<String> {
+        let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
+        let names = match is_pattern(name) {
+            true => self.names(parent, name),
+            false => vec![name.to_owned()],
+        };
+        let links = names.iter().filter_map(|name| fs::read_link(self.root.join(parent).join(name)).ok());
+        links.map(|link| Path::new("/").join(parent).join(link).to_string_lossy().into_owned()).collect()
+    }
+
+    fn names(&self, directory: &str, pattern: &str) -> Vec<String> {
+        let Ok(pattern) = Patterns::read(&[pattern]) else { return Vec::new() };
+        let entries = fs::read_dir(self.root.join(directory)).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        names.filter(|name| pattern.has(name)).collect()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn what_links_lead_to_is_sent_with_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        fs::create_dir_all(root.join("a/b")).unwrap();
+        for (link, target) in
+            [("a/l", "../c"), ("c", "/a/b"), ("circle", "circle"), ("out", "../../x"), ("l1", "a"), ("l2", "/c")]
+        {
+            symlink(target, root.join(link)).unwrap();
+        }
+        for (path, found) in [
+            ("a/b/file", vec!["a/b/file"]),
+            ("a/l/file", vec!["a/b/file", "a/l", "c"]),
+            ("circle/x", vec!["circle"]),
+            ("out", vec!["out", "x"]),
+            ("l?/file", vec!["a/b/file", "a/file", "c", "l?"]),
+            ("*.txt", vec!["*.txt"]),
+        ] {
+            let sent = followed(root, &[path.to_owned()]).unwrap();
+            assert_eq!(sent.iter().map(String::as_str).collect::<Vec<_>>(), found, "{path}");
+        }
+        assert_eq!(followed(root, &["a".to_owned(), "/".to_owned()]), None);
+    }
+}

@@ -1,0 +1,58 @@
+//! What the services of a session have in common: what is sent in parts and comes so, and how a failure is told.
+
+use std::future::{Future, ready};
+use std::io::{self, Cursor, Read};
+
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use tokio::io::AsyncRead;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::StreamReader;
+use tonic::{Status, Streaming};
+
+use skep_base::error::{Error, chain_of};
+
+/// Bytes of one part; BuildKit takes up to 4 MB.
+const PART: usize = 128 << 10;
+/// Messages on their way into the answer.
+const DEPTH: usize = 8;
+
+/// An answer of which `work` sends the parts, for as long as somebody reads it.
+pub(crate) fn sending<T, F>(work: impl FnOnce(mpsc::Sender<T>) -> F) -> BoxStream<'static, Result<T, Status>>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let (sender, receiver) = mpsc::channel(DEPTH);
+    let failure = stream::once(work(sender)).filter_map(|done| ready(done.err().map(Err)));
+    stream::select(ReceiverStream::new(receiver).map(Ok), failure).boxed()
+}
+
+/// The bytes that messages carry.
+pub(crate) fn bytes_of<T: 'static>(
+    messages: Streaming<T>,
+    data: fn(T) -> Vec<u8>,
+) -> impl AsyncRead + Send + Unpin + 'static {
+    let parts = messages.map(move |message| message.map(|message| Cursor::new(data(message))));
+    StreamReader::new(parts.map(|part| part.map_err(io::Error::other)))
+}
+
+/// Hands on what is read, until that ends or `give` says that nobody wants more.
+///
+/// # Errors
+/// It cannot be read.
+pub(crate) fn in_parts(mut source: impl Read, mut give: impl FnMut(Vec<u8>) -> bool) -> io::Result<()> {
+    loop {
+        let mut part = Vec::with_capacity(PART);
+        source.by_ref().take(PART as u64).read_to_end(&mut part)?;
+        if part.is_empty() || !give(part) {
+            return Ok(());
+        }
+    }
+}
+
+/// How BuildKit is told of a failure here.
+pub(crate) fn refusal(error: &Error) -> Status {
+    Status::aborted(chain_of(error))
+}

@@ -1,0 +1,149 @@
+//! Which files are meant: docker's patterns, as `.dockerignore` has them.
+
+use std::iter::Peekable;
+use std::str::Chars;
+
+use regex::Regex;
+use skep_common::mount_point::normalised;
+
+/// What stands for other characters.
+const WILDCARDS: [char; 5] = ['*', '?', '[', ']', '\\'];
+
+/// Patterns, of which the last one that fits a path counts.
+#[derive(Debug, Default)]
+pub(crate) struct Patterns(Vec<Pattern>);
+
+#[derive(Debug)]
+struct Pattern {
+    expression: Regex,
+    /// As far as it is no pattern.
+    beginning: String,
+    is_exception: bool,
+}
+
+impl Patterns {
+    /// Reads them; one that begins with `!` is an exception to those before it.
+    ///
+    /// # Errors
+    /// One is none.
+    pub(crate) fn read<T: AsRef<str>>(patterns: &[T]) -> Result<Self, regex::Error> {
+        let patterns = patterns.iter().map(|pattern| pattern.as_ref().trim()).filter(|pattern| !pattern.is_empty());
+        patterns.map(Pattern::read).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Whether a path is meant, or a directory that it is in.
+    pub(crate) fn has(&self, path: &str) -> bool {
+        self.0.iter().fold(false, |has, pattern| {
+            match pattern.is_exception == has && pattern.expression.is_match(path) {
+                true => !has,
+                false => has,
+            }
+        })
+    }
+
+    /// Whether something in a directory may be meant that the directory itself is not.
+    pub(crate) fn may_have_below(&self, directory: &str) -> bool {
+        self.reaches_into(directory, false)
+    }
+
+    /// Whether something in a directory that is meant may be an exception.
+    pub(crate) fn may_spare_below(&self, directory: &str) -> bool {
+        self.reaches_into(directory, true)
+    }
+
+    fn reaches_into(&self, directory: &str, by_exceptions: bool) -> bool {
+        let directory = format!("{directory}/");
+        let patterns = self.0.iter().filter(|pattern| pattern.is_exception == by_exceptions);
+        let mut beginnings = patterns.map(|pattern| pattern.beginning.as_str());
+        beginnings.any(|beginning| beginning.starts_with(&directory) || directory.starts_with(beginning))
+    }
+}
+
+impl Pattern {
+    fn read(text: &str) -> Result<Self, regex::Error> {
+        let (text, is_exception) = text.strip_prefix('!').map_or((text, false), |text| (text, true));
+        let text = cleaned(text);
+        let beginning = text.split(WILDCARDS).next().unwrap_or_default().to_owned();
+        Ok(Self { expression: Regex::new(&expression(&text))?, beginning, is_exception })
+    }
+}
+
+/// A path from the top of what is sent, without `.`, `..` and doubled slashes.
+pub(crate) fn cleaned(path: &str) -> String {
+    normalised(path).trim_start_matches('/').to_owned()
+}
+
+/// Whether a name stands for several.
+pub(crate) fn is_pattern(name: &str) -> bool {
+    name.contains(WILDCARDS)
+}
+
+/// What fits a path that the pattern fits, and everything below it.
+fn expression(pattern: &str) -> String {
+    let mut text = "(?s)^".to_owned();
+    let mut characters = pattern.chars().peekable();
+    // As docker has it: `**.log` is whatever ends so, but where more stars follow.
+    if let Some(end) = pattern.strip_prefix("**").filter(|end| !end.starts_with('/') && !is_pattern(end)) {
+        text.push_str(".*");
+        characters = end.chars().peekable();
+    }
+    while let Some(character) = characters.next() {
+        match character {
+            '*' if characters.next_if_eq(&'*').is_some() => {
+                characters.next_if_eq(&'/');
+                text.push_str(if characters.peek().is_none() { ".*" } else { "(?:.*/)?" });
+            }
+            '*' => text.push_str("[^/]*"),
+            '?' => text.push_str("[^/]"),
+            '[' => text.push_str(&class(&mut characters)),
+            '\\' => text.extend(characters.next().map(|escaped| regex::escape(&escaped.to_string()))),
+            other => text.push_str(&regex::escape(&other.to_string())),
+        }
+    }
+    text + "(?:/.*)?$"
+}
+
+/// The rest of `[a-z]`, in which nothing else has a meaning.
+fn class(characters: &mut Peekable<Chars<'_>>) -> String {
+    let inside: String = characters.take_while(|character| *character != ']').collect();
+    format!("[{}]", inside.replace('[', "\\[").replace('&', "\\&").replace('~', "\\~"))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_are_docker_s() {
+        for (pattern, fit, unfit) in [
+            ("a", ["a", "a/b"], ["b/a", "ab"]),
+            ("/a/./b/", ["a/b", "a/b/c"], ["a", "b"]),
+            ("*.log", ["x.log", "x.log/y"], ["a/x.log", "xlog"]),
+            ("a/*", ["a/b", "a/b/c"], ["a", "b"]),
+            ("**/a", ["a", "x/y/a"], ["xa", "b"]),
+            ("**.log", ["x.log", "a/x.log"], ["x.log2", "log"]),
+            ("a/**", ["a/b", "a/b/c"], ["a", "b/a"]),
+            ("a/**/c", ["a/c", "a/b/b/c"], ["a/xc", "c"]),
+            ("a?[b-d]", ["axb", "axd"], ["ab", "axe"]),
+            ("[^a]", ["b", "c/a"], ["a", "bb"]),
+            ("a\\*(1)", ["a*(1)", "a*(1)/b"], ["ab(1)", "a*1"]),
+        ] {
+            let patterns = Patterns::read(&[pattern]).unwrap();
+            fit.iter().for_each(|path| assert!(patterns.has(path), "{pattern} {path}"));
+            unfit.iter().for_each(|path| assert!(!patterns.has(path), "{pattern} {path}"));
+        }
+        assert!(Patterns::read(&["[b-a]"]).is_err());
+    }
+
+    #[test]
+    fn the_last_pattern_that_fits_counts() {
+        let patterns = Patterns::read(&["docs", "", "!docs/api", "docs/api/old", "!*.md"]).unwrap();
+        let left_out = ["docs/x", "docs/api/x", "docs/api/old/x", "x.md"].map(|path| patterns.has(path));
+        assert_eq!(left_out, [true, false, true, false]);
+        assert!(patterns.may_spare_below("docs") && patterns.may_spare_below("docs/api"));
+        let patterns = Patterns::read(&["docs", "!docs/api"]).unwrap();
+        assert!(!patterns.may_spare_below("src") && !patterns.may_spare_below("docs/other"));
+        assert!(patterns.may_have_below("docs") && !patterns.may_have_below("doc"));
+    }
+}

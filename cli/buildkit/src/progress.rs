@@ -1,0 +1,272 @@
+//! What BuildKit tells of a build while it goes on.
+
+use std::collections::HashMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bollard_buildkit_proto::google;
+use bollard_buildkit_proto::moby::buildkit::v1::StatusResponse;
+use jiff::Timestamp;
+use prost::Message;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use tonic::Status;
+
+/// What an error says of the place that it is about; its value is JSON.
+const SOURCE: &str = "github.com/moby/buildkit/errdefs.Source+json";
+
+/// What is new about a build.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BuildNews {
+    /// Steps that have begun, gone on or ended.
+    pub steps: Vec<BuildStep>,
+    /// What steps count: what is sent, fetched or written.
+    pub counts: Vec<StepCount>,
+    /// What programs have said.
+    pub output: Vec<StepOutput>,
+    /// What is wrong with the Dockerfile, and no failure: the step and the warning.
+    pub warnings: Vec<(String, String)>,
+    /// The lines of the Dockerfile at which the build has failed.
+    pub place: Option<String>,
+}
+
+/// A step of a build.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BuildStep {
+    /// By which it is told apart.
+    pub id: String,
+    /// As the Dockerfile has it.
+    pub name: String,
+    /// The steps that it goes on from.
+    pub inputs: Vec<String>,
+    /// Whether it was done before.
+    pub is_cached: bool,
+    /// When it began; a step may begin again.
+    pub started: Option<Timestamp>,
+    /// When it ended.
+    pub completed: Option<Timestamp>,
+    /// Why it failed, if it has.
+    pub error: String,
+}
+
+/// Something that a step counts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StepCount {
+    /// The step.
+    pub step: String,
+    /// What is counted.
+    pub name: String,
+    /// How much there is by now.
+    pub current: u64,
+    /// How much there will be; 0 where nobody knows.
+    pub total: u64,
+    /// When it was told.
+    pub at: Option<Timestamp>,
+    /// When it began.
+    pub started: Option<Timestamp>,
+    /// When it was done.
+    pub completed: Option<Timestamp>,
+}
+
+/// What the program of a step has said.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StepOutput {
+    /// The step.
+    pub step: String,
+    /// When.
+    pub at: Option<Timestamp>,
+    /// The descriptor that it was written to.
+    pub stream: i64,
+    /// What: not always whole lines.
+    pub text: Vec<u8>,
+}
+
+impl BuildNews {
+    pub(crate) fn read(told: StatusResponse) -> Self {
+        let count = |number: i64| u64::try_from(number).unwrap_or_default();
+        let steps = told.vertexes.into_iter().map(|step| BuildStep {
+            id: step.digest,
+            name: step.name,
+            inputs: step.inputs,
+            is_cached: step.cached,
+            started: moment(step.started),
+            completed: moment(step.completed),
+            error: step.error,
+        });
+        let counts = told.statuses.into_iter().map(|counted| StepCount {
+            step: counted.vertex,
+            name: counted.id,
+            current: count(counted.current),
+            total: count(counted.total),
+            at: moment(counted.timestamp),
+            started: moment(counted.started),
+            completed: moment(counted.completed),
+        });
+        let output = told.logs.into_iter().map(|said| StepOutput {
+            step: said.vertex,
+            at: moment(said.timestamp),
+            stream: said.stream,
+            text: said.msg,
+        });
+        let warnings = told.warnings.into_iter();
+        let warnings = warnings.map(|warning| (warning.vertex, String::from_utf8_lossy(&warning.short).into_owned()));
+        Self {
+            steps: steps.collect(),
+            counts: counts.collect(),
+            output: output.collect(),
+            warnings: warnings.collect(),
+            place: None,
+        }
+    }
+
+    /// The same as BuildKit's own client prints it for programs: one JSON object.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        let time = |time: Option<Timestamp>| time.map(|time| time.to_string());
+        let steps = self.steps.iter().map(|step| {
+            said(json!({
+                "digest": step.id, "inputs": step.inputs, "name": step.name, "started": time(step.started),
+                "completed": time(step.completed), "cached": step.is_cached, "error": step.error,
+            }))
+        });
+        let counts = self.counts.iter().map(|count| {
+            said(json!({
+                "id": count.name, "vertex": count.step, "current": count.current, "total": count.total,
+                "timestamp": time(count.at), "started": time(count.started), "completed": time(count.completed),
+            }))
+        });
+        let output = self.output.iter().map(|output| {
+            said(json!({
+                "vertex": output.step, "stream": output.stream, "data": STANDARD.encode(&output.text),
+                "timestamp": time(output.at),
+            }))
+        });
+        let warnings = self.warnings.iter();
+        let warnings =
+            warnings.map(|(step, words)| json!({ "vertex": step, "level": 1, "short": STANDARD.encode(words) }));
+        said(json!({
+            "vertexes": steps.collect::<Vec<_>>(), "statuses": counts.collect::<Vec<_>>(),
+            "logs": output.collect::<Vec<_>>(), "warnings": warnings.collect::<Vec<_>>(),
+        }))
+    }
+}
+
+/// An object without what says nothing, as Go leaves it out.
+fn said(mut object: Value) -> Value {
+    if let Value::Object(fields) = &mut object {
+        fields.retain(|_, value| {
+            !matches!(value, Value::Null | Value::Bool(false)) && *value != "" && *value != json!([])
+        });
+    }
+    object
+}
+
+/// What BuildKit answers about a result, some of it JSON in base64, as docker's clients write it down.
+pub(crate) fn details(answer: HashMap<String, String>) -> Map<String, Value> {
+    let read = |text: &str| {
+        let value: Value = serde_json::from_slice(&STANDARD.decode(text).ok()?).ok()?;
+        (value.is_object() || value.is_array()).then_some(value)
+    };
+    answer.into_iter().map(|(key, text)| (key, read(&text).unwrap_or(Value::String(text)))).collect()
+}
+
+fn moment(time: Option<google::protobuf::Timestamp>) -> Option<Timestamp> {
+    time.and_then(|time| Timestamp::new(time.seconds, time.nanos).ok())
+}
+
+/// The part of a Dockerfile that an error is about.
+#[derive(Deserialize)]
+struct Source {
+    info: SourceInfo,
+    ranges: Vec<Range>,
+}
+
+#[derive(Deserialize)]
+struct SourceInfo {
+    filename: String,
+    /// The whole file, in base64.
+    data: String,
+}
+
+#[derive(Deserialize)]
+struct Range {
+    start: Position,
+    end: Position,
+}
+
+#[derive(Deserialize)]
+struct Position {
+    #[serde(default)]
+    line: usize,
+}
+
+/// The lines of the Dockerfile that a failure is about, if it says so.
+pub(crate) fn place(failure: &Status) -> Option<String> {
+    let details = google::rpc::Status::decode(failure.details()).ok()?.details;
+    // The last one is the innermost.
+    let mut sources = details.iter().rev().filter(|detail| detail.type_url == SOURCE);
+    sources.find_map(|detail| shown(&serde_json::from_slice(&detail.value).ok()?))
+}
+
+/// The lines with some around them, as docker shows them.
+fn shown(source: &Source) -> Option<String> {
+    const AROUND: usize = 2;
+    let text = STANDARD.decode(&source.info.data).ok()?;
+    let text = String::from_utf8_lossy(&text);
+    let first = source.ranges.iter().map(|range| range.start.line).min()?;
+    let last = source.ranges.iter().map(|range| range.end.line.max(range.start.line)).max()?;
+    let lines = text.lines().enumerate().map(|(before, line)| (before + 1, line));
+    let lines = lines.filter(|(number, _)| (first.saturating_sub(AROUND)..=last + AROUND).contains(number));
+    let lines = lines.map(|(number, line)| {
+        let mark = if (first..=last).contains(&number) { ">>>" } else { "   " };
+        format!(" {number:3} | {mark} {line}\n")
+    });
+    let rule = "-".repeat(20);
+    Some(format!("{}:{first}\n{rule}\n{}{rule}\n", source.info.filename, lines.collect::<String>()))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn programs_are_told_in_buildkit_s_words() {
+        let step =
+            BuildStep { id: "sha256:a".to_owned(), started: Some(Timestamp::UNIX_EPOCH), ..BuildStep::default() };
+        let output =
+            StepOutput { step: "sha256:a".to_owned(), stream: 1, text: b"hi".to_vec(), ..StepOutput::default() };
+        let news = BuildNews { steps: vec![step], output: vec![output], ..BuildNews::default() };
+        let expected = serde_json::json!({
+            "vertexes": [{"digest": "sha256:a", "started": "1970-01-01T00:00:00Z"}],
+            "logs": [{"vertex": "sha256:a", "stream": 1, "data": "aGk="}],
+        });
+        assert_eq!(news.to_json(), expected);
+        let digest = ("containerimage.digest".to_owned(), "sha256:b".to_owned());
+        let descriptor = ("containerimage.descriptor".to_owned(), STANDARD.encode(r#"{"size":1}"#));
+        let expected =
+            serde_json::json!({"containerimage.digest": "sha256:b", "containerimage.descriptor": {"size": 1}});
+        assert_eq!(Value::Object(details(HashMap::from([digest, descriptor]))), expected);
+    }
+
+    #[test]
+    fn a_failure_shows_the_lines_that_it_is_about() {
+        let data = STANDARD.encode("FROM a\n\nRUN b\nRUN c\n\n\nRUN d\n");
+        let source = serde_json::json!({
+            "info": {"filename": "Dockerfile", "data": data, "language": "Dockerfile"},
+            "ranges": [{"start": {"line": 4, "character": 1}, "end": {"line": 4}}],
+        });
+        let detail = google::protobuf::Any { type_url: SOURCE.to_owned(), value: source.to_string().into_bytes() };
+        let other = google::protobuf::Any { type_url: "x".to_owned(), value: Vec::new() };
+        let details = google::rpc::Status { details: vec![other, detail], ..Default::default() };
+        let status = Status::with_details(Code::Unknown, "exit code: 1", details.encode_to_vec().into());
+        let rule = "-".repeat(20);
+        let shown = format!(
+            "Dockerfile:4\n{rule}\n   2 |     \n   3 |     RUN b\n   4 | >>> RUN c\n   5 |     \n   6 |     \n{rule}\n"
+        );
+        assert_eq!(place(&status), Some(shown));
+        assert_eq!(place(&Status::unknown("no")), None);
+    }
+}

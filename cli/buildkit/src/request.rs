@@ -1,0 +1,68 @@
+//! A build request, for BuildKit or buildah.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use skep_base::error::Result;
+use skep_image::{CredentialFiles, Reference};
+
+use crate::bases;
+
+/// What is built.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BuildImage {
+    /// A directory, an address, or `-` for the standard input.
+    pub context: String,
+    /// Docker's flags with their values.
+    pub options: Vec<(String, String)>,
+    /// The names that the image gets.
+    pub tags: Vec<Reference>,
+    /// Whether the images that it stands on come from their registries, also where they are here.
+    pub pull: bool,
+    /// Whether every step is done again, also where nothing has changed.
+    pub no_cache: bool,
+    /// Whether what is new is one layer.
+    pub squash: bool,
+    /// Whether only errors are told.
+    pub quiet: bool,
+    /// Who to be at registries, as a file says it (containers-auth.json(5)), in place of the caller's own files.
+    pub logins: Option<String>,
+    /// `skep`, which makes the containers of the steps as an OCI runtime. Without it, buildah looks for another.
+    pub runtime: Option<PathBuf>,
+}
+
+impl BuildImage {
+    /// Who a user is at the registries of the images that this stands on, and of its cache, as a file says it: needed where programs keep that for
+    /// him, as buildah does not ask them all.
+    ///
+    /// # Errors
+    /// A file of credentials cannot be read or understood.
+    pub fn logins_kept_elsewhere(&self, credentials: &CredentialFiles) -> Result<Option<String>> {
+        let images = self.base_images();
+        let caches = self.values("cache-from").chain(self.values("cache-to"));
+        let images = images.iter().map(String::as_str).chain(caches).filter_map(|name| name.parse::<Reference>().ok());
+        Ok(credentials.written_out(&images.map(|image| image.domain().to_owned()).collect())?)
+    }
+
+    /// What was said with a flag.
+    pub fn values(&self, option: &str) -> impl Iterator<Item = &str> {
+        self.options.iter().filter(move |(name, _)| name == option).map(|(_, value)| value.as_str())
+    }
+
+    /// The images that the Dockerfile names; none where it is not on this machine.
+    pub fn base_images(&self) -> BTreeSet<String> {
+        let context = Path::new(&self.context);
+        let mut places: Vec<PathBuf> =
+            self.values("file").flat_map(|file| [PathBuf::from(file), context.join(file)]).collect();
+        if places.is_empty() {
+            places.extend(["Containerfile", "Dockerfile"].map(|name| context.join(name)));
+        }
+        // A pipe can be read once, which is for buildah to do.
+        let text = places.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok());
+        let arguments: Vec<&str> = self.values("build-arg").collect();
+        text.map(|text| bases::named_in(&text, &arguments)).unwrap_or_default()
+    }
+}

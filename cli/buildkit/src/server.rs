@@ -1,0 +1,111 @@
+//! The way to a BuildKit: addresses and certificates as `buildctl` has them.
+
+use std::fs;
+use std::io::ErrorKind as IoErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+
+use super::{HEADER_BYTES_MAX, WINDOW};
+use skep_base::error::{Error, Result, chain_of};
+use skep_common::ErrorKind;
+
+const PATIENCE: Duration = Duration::from_secs(10);
+/// A build may say nothing for hours: after so long a silence its machine is asked whether it is still there, so many times.
+const SILENCE: Duration = Duration::from_secs(15);
+const QUESTIONS: u32 = 4;
+
+/// Where BuildKit listens.
+#[derive(Debug, Clone, Default)]
+pub struct BuildKit {
+    /// `unix://PATH` or `tcp://HOST:PORT`.
+    pub address: String,
+    /// A directory with the certificate of who vouches for the server (`ca.pem` or `ca.crt`) and, where it wants to know who
+    /// calls, a certificate with its key (`cert.pem` and `key.pem`, or `tls.crt` and `tls.key`). Without it there is no TLS.
+    pub certificates: Option<PathBuf>,
+    /// The server's name in its certificate, where that is not the address'.
+    pub server_name: Option<String>,
+}
+
+impl BuildKit {
+    pub(crate) async fn connect(&self) -> Result<Channel> {
+        let endpoint = self.endpoint()?.connect_timeout(PATIENCE).initial_connection_window_size(WINDOW);
+        let endpoint = endpoint.tcp_keepalive(Some(SILENCE)).tcp_keepalive_interval(Some(SILENCE));
+        let endpoint = endpoint.tcp_keepalive_retries(Some(QUESTIONS));
+        endpoint.http2_max_header_list_size(HEADER_BYTES_MAX).connect().await.map_err(|error| {
+            let message = format!("cannot reach BuildKit at {}: {}", self.address, chain_of(&error));
+            Error::new(ErrorKind::Unavailable, message)
+        })
+    }
+
+    fn endpoint(&self) -> Result<Endpoint> {
+        let unusable = || {
+            let message = format!("{:?} is no address of BuildKit: use unix://PATH or tcp://HOST:PORT", self.address);
+            Error::bad_argument(message)
+        };
+        if self.address.starts_with("unix://") {
+            return Endpoint::from_shared(self.address.clone()).map_err(|_| unusable());
+        }
+        let server = self.address.strip_prefix("tcp://").ok_or_else(unusable)?;
+        let scheme = if self.certificates.is_some() { "https" } else { "http" };
+        let endpoint = Endpoint::from_shared(format!("{scheme}://{server}")).map_err(|_| unusable())?;
+        let Some(directory) = &self.certificates else { return Ok(endpoint) };
+        let malformed = |error: tonic::transport::Error| {
+            let message = format!("the certificates in {} cannot be used: {}", directory.display(), chain_of(&error));
+            Error::bad_argument(message)
+        };
+        endpoint.tls_config(self.tls(directory)?).map_err(malformed)
+    }
+
+    fn tls(&self, directory: &Path) -> Result<ClientTlsConfig> {
+        let missing = || Error::bad_argument(format!("{} has neither ca.pem nor ca.crt", directory.display()));
+        let authority = read(directory, ["ca.pem", "ca.crt"])?.ok_or_else(missing)?;
+        let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(authority));
+        let own = [["cert.pem", "tls.crt"], ["key.pem", "tls.key"]].map(|names| read(directory, names));
+        let [certificate, key] = own;
+        if let (Some(certificate), Some(key)) = (certificate?, key?) {
+            tls = tls.identity(Identity::from_pem(certificate, key));
+        }
+        if let Some(name) = &self.server_name {
+            tls = tls.domain_name(name);
+        }
+        Ok(tls)
+    }
+}
+
+/// The first of the files that is there.
+fn read(directory: &Path, names: [&str; 2]) -> Result<Option<Vec<u8>>> {
+    for path in names.map(|name| directory.join(name)) {
+        match fs::read(&path) {
+            Ok(content) => return Ok(Some(content)),
+            Err(error) if error.kind() == IoErrorKind::NotFound => {}
+            Err(error) => return Err(Error::file("read", &path)(error)),
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn refusal(address: &str, certificates: Option<&Path>) -> String {
+        let certificates = certificates.map(Path::to_owned);
+        let server = BuildKit { address: address.to_owned(), certificates, server_name: None };
+        server.endpoint().unwrap_err().to_string()
+    }
+
+    #[test]
+    fn an_address_is_a_socket_s_or_a_server_s() {
+        for address in ["unix:///run/buildkit/buildkitd.sock", "tcp://build.example:1234", "tcp://[::1]:1234"] {
+            BuildKit { address: address.to_owned(), ..BuildKit::default() }.endpoint().unwrap();
+        }
+        for address in ["/run/buildkitd.sock", "docker-container://x", "tcp://a b"] {
+            assert!(refusal(address, None).contains("use unix://PATH or tcp://HOST:PORT"), "{address}");
+        }
+        let directory = tempfile::tempdir().unwrap();
+        assert!(refusal("tcp://x:1", Some(directory.path())).ends_with("has neither ca.pem nor ca.crt"));
+    }
+}

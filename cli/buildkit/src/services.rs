@@ -1,0 +1,193 @@
+//! What BuildKit may ask of whoever builds, beside files: credentials for registries, secrets, what comes over the standard
+//! input, and whether anybody is still there.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs;
+use std::io::Read;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+
+use bollard_buildkit_proto::health::health_check_response::ServingStatus;
+use bollard_buildkit_proto::health::health_server::Health;
+use bollard_buildkit_proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse};
+use bollard_buildkit_proto::moby::buildkit::secrets::v1::secrets_server::Secrets;
+use bollard_buildkit_proto::moby::buildkit::secrets::v1::{GetSecretRequest, GetSecretResponse};
+use bollard_buildkit_proto::moby::filesync::v1::auth_server::Auth;
+use bollard_buildkit_proto::moby::filesync::v1::{
+    CredentialsRequest, CredentialsResponse, FetchTokenRequest, FetchTokenResponse, GetTokenAuthorityRequest,
+    GetTokenAuthorityResponse, VerifyTokenAuthorityRequest, VerifyTokenAuthorityResponse,
+};
+use bollard_buildkit_proto::moby::upload::v1::BytesMessage;
+use bollard_buildkit_proto::moby::upload::v1::upload_server::Upload;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use skep_image::CredentialFiles;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::parts::{in_parts, refusal, sending};
+use skep_base::blocking::aside;
+use skep_base::error::Error;
+
+/// Where docker.io answers, and by which name BuildKit asks for its credentials.
+const DOCKER_HUB: &str = "registry-1.docker.io";
+
+/// What a build may know, and no image holds.
+#[derive(Clone, PartialEq, Eq)]
+pub enum BuildSecret {
+    /// This.
+    Value(Vec<u8>),
+    /// What is in a file when it is needed.
+    File(PathBuf),
+}
+
+impl fmt::Debug for BuildSecret {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Value(_) => formatter.write_str("Value(hidden)"),
+            Self::File(path) => write!(formatter, "File({path:?})"),
+        }
+    }
+}
+
+/// The user's credentials. BuildKit gets its tokens with them by itself.
+#[derive(Debug)]
+pub(crate) struct Accounts(pub CredentialFiles);
+
+#[tonic::async_trait]
+impl Auth for Accounts {
+    async fn credentials(&self, request: Request<CredentialsRequest>) -> Result<Response<CredentialsResponse>, Status> {
+        let (files, host) = (self.0.clone(), request.into_inner().host);
+        let registry = if host == DOCKER_HUB { "docker.io".to_owned() } else { host };
+        let found = aside(move || Ok(files.find(&registry, "")?)).await.map_err(|error| refusal(&error))?;
+        if let Some(trouble) = found.trouble {
+            tracing::warn!(trouble, "BuildKit gets no credentials");
+        }
+        let known = found.credentials.unwrap_or_default();
+        Ok(Response::new(match known.identity_token {
+            Some(secret) => CredentialsResponse { username: String::new(), secret },
+            None => CredentialsResponse { username: known.username, secret: known.password },
+        }))
+    }
+
+    async fn fetch_token(&self, _: Request<FetchTokenRequest>) -> Result<Response<FetchTokenResponse>, Status> {
+        Err(without_tokens())
+    }
+
+    async fn get_token_authority(
+        &self,
+        _: Request<GetTokenAuthorityRequest>,
+    ) -> Result<Response<GetTokenAuthorityResponse>, Status> {
+        Err(without_tokens())
+    }
+
+    async fn verify_token_authority(
+        &self,
+        _: Request<VerifyTokenAuthorityRequest>,
+    ) -> Result<Response<VerifyTokenAuthorityResponse>, Status> {
+        Err(without_tokens())
+    }
+}
+
+/// Upon which BuildKit asks for the credentials.
+fn without_tokens() -> Status {
+    Status::unimplemented("no tokens are fetched here")
+}
+
+/// Secrets by their names.
+#[derive(Debug)]
+pub(crate) struct Known(pub BTreeMap<String, BuildSecret>);
+
+#[tonic::async_trait]
+impl Secrets for Known {
+    async fn get_secret(&self, request: Request<GetSecretRequest>) -> Result<Response<GetSecretResponse>, Status> {
+        let id = request.into_inner().id;
+        let data = match self.0.get(&id).cloned() {
+            Some(BuildSecret::Value(value)) => value,
+            Some(BuildSecret::File(path)) => {
+                let read = aside(move || fs::read(&path).map_err(Error::file("read", &path))).await;
+                read.map_err(|error| refusal(&error))?
+            }
+            None => return Err(Status::not_found(format!("the build was given no secret {id:?}"))),
+        };
+        Ok(Response::new(GetSecretResponse { data }))
+    }
+}
+
+/// What came over the standard input, for who takes it first.
+pub(crate) struct Input(pub Mutex<Option<Box<dyn Read + Send>>>);
+
+#[tonic::async_trait]
+impl Upload for Input {
+    type PullStream = BoxStream<'static, Result<BytesMessage, Status>>;
+
+    async fn pull(&self, _: Request<Streaming<BytesMessage>>) -> Result<Response<Self::PullStream>, Status> {
+        let input = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let input = input.ok_or_else(|| Status::not_found("there is nothing to be sent, or not any more"))?;
+        Ok(Response::new(sending(|sender| async move {
+            let give = move |data| sender.blocking_send(BytesMessage { data }).is_ok();
+            aside(move || in_parts(input, give).map_err(Error::Pipe)).await.map_err(|error| refusal(&error))
+        })))
+    }
+}
+
+/// That we are here. BuildKit asks every few seconds, and cancels the build of who does not answer.
+#[derive(Debug)]
+pub(crate) struct Here;
+
+#[tonic::async_trait]
+impl Health for Here {
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
+
+    async fn check(&self, _: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+        Ok(Response::new(HealthCheckResponse { status: ServingStatus::Serving.into() }))
+    }
+
+    async fn list(&self, _: Request<HealthListRequest>) -> Result<Response<HealthListResponse>, Status> {
+        Ok(Response::new(HealthListResponse::default()))
+    }
+
+    async fn watch(&self, _: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        Ok(Response::new(stream::pending().boxed()))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn credentials_are_those_of_the_registry_that_is_asked() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config.json");
+        let text =
+            r#"{"auths": {"https://index.docker.io/v1/": {"auth": "YTpi"}, "r.example": {"identitytoken": "t"}}}"#;
+        fs::write(&path, text).unwrap();
+        let accounts = Accounts(CredentialFiles::new(vec![path]));
+        for (host, username, secret) in [(DOCKER_HUB, "a", "b"), ("r.example", "", "t"), ("other.example", "", "")] {
+            let request = Request::new(CredentialsRequest { host: host.to_owned() });
+            let answer = accounts.credentials(request).await.unwrap().into_inner();
+            assert_eq!((answer.username.as_str(), answer.secret.as_str()), (username, secret), "{host}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_secret_is_told_when_it_is_asked_for_and_shown_by_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("secret");
+        let known = Known(BTreeMap::from([
+            ("value".to_owned(), BuildSecret::Value(b"quiet".to_vec())),
+            ("file".to_owned(), BuildSecret::File(path.clone())),
+        ]));
+        assert!(!format!("{known:?}").contains("quiet") && !format!("{known:?}").contains("113"));
+        let ask = async |id: &str| {
+            let request = GetSecretRequest { id: id.to_owned(), ..GetSecretRequest::default() };
+            known.get_secret(Request::new(request)).await.map(|answer| answer.into_inner().data)
+        };
+        assert!(ask("file").await.unwrap_err().message().contains(path.to_str().unwrap()));
+        fs::write(&path, "loud").unwrap();
+        assert_eq!((ask("value").await.unwrap(), ask("file").await.unwrap()), (b"quiet".to_vec(), b"loud".to_vec()));
+        assert_eq!(ask("other").await.unwrap_err().code(), tonic::Code::NotFound);
+    }
+}

@@ -1,0 +1,129 @@
+//! The session of a build: over a call of ours, BuildKit calls the services that it needs here.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::{Future, ready};
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use bollard_buildkit_proto::health::health_server::{self, HealthServer};
+use bollard_buildkit_proto::moby::buildkit::secrets::v1::secrets_server::{self, SecretsServer};
+use bollard_buildkit_proto::moby::buildkit::v1::BytesMessage;
+use bollard_buildkit_proto::moby::buildkit::v1::control_client::ControlClient;
+use bollard_buildkit_proto::moby::filesync::v1::auth_server::{self, AuthServer};
+use bollard_buildkit_proto::moby::filesync::v1::file_send_server::{self, FileSendServer};
+use bollard_buildkit_proto::moby::filesync::v1::file_sync_server::{self, FileSyncServer};
+use bollard_buildkit_proto::moby::sshforward::v1::ssh_server::{self, SshServer};
+use bollard_buildkit_proto::moby::upload::v1::upload_server::{self, UploadServer};
+use futures::{Stream, StreamExt, stream};
+use skep_image::CredentialFiles;
+use tokio::io::{AsyncRead, DuplexStream, copy, duplex, split};
+use tokio_util::io::ReaderStream;
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
+use tonic::transport::{Channel, Server};
+use tonic::{Extensions, Request, Status};
+
+use super::agents::Agents;
+use super::directory::Directory;
+use super::export::{Export, Exports};
+use super::files::Files;
+use super::parts::bytes_of;
+use super::services::{Accounts, BuildSecret, Here, Input, Known};
+use super::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX, WINDOW};
+
+/// Bytes on their way between a service and the call.
+pub(crate) const BUFFER: usize = 256 << 10;
+/// By what a session is introduced: its name, and each call that may be made in it.
+pub(crate) const SESSION: &str = "x-docker-expose-session-uuid";
+pub(crate) const METHOD: &str = "x-docker-expose-session-grpc-method";
+/// The calls that BuildKit may make: it makes no other.
+const METHODS: [(&str, &str); 8] = [
+    (auth_server::SERVICE_NAME, "Credentials"),
+    (file_send_server::SERVICE_NAME, "DiffCopy"),
+    (file_sync_server::SERVICE_NAME, "DiffCopy"),
+    (secrets_server::SERVICE_NAME, "GetSecret"),
+    (ssh_server::SERVICE_NAME, "CheckAgent"),
+    (ssh_server::SERVICE_NAME, "ForwardAgent"),
+    (upload_server::SERVICE_NAME, "Pull"),
+    (health_server::SERVICE_NAME, "Check"),
+];
+
+/// What a build finds at the one who wants it.
+pub(crate) struct Session {
+    pub id: String,
+    /// Of sessions with the same one, BuildKit has each send only what is new.
+    pub shared: String,
+    pub directories: BTreeMap<String, Directory>,
+    pub input: Option<Box<dyn Read + Send>>,
+    pub secrets: BTreeMap<String, BuildSecret>,
+    pub agents: BTreeMap<String, PathBuf>,
+    pub credentials: CredentialFiles,
+    pub export: Arc<Export>,
+}
+
+impl Session {
+    /// Serves BuildKit for as long as it wants.
+    ///
+    /// # Errors
+    /// Always in the end: BuildKit is gone.
+    pub(crate) async fn serve(self, control: ControlClient<Channel>) -> Result<Infallible, Status> {
+        let introduction = self.introduction()?;
+        let services = Server::builder()
+            .initial_connection_window_size(WINDOW)
+            .http2_max_header_list_size(HEADER_BYTES_MAX)
+            .add_service(HealthServer::new(Here))
+            .add_service(AuthServer::new(Accounts(self.credentials)))
+            .add_service(SecretsServer::new(Known(self.secrets)))
+            .add_service(SshServer::new(Agents(self.agents)))
+            .add_service(UploadServer::new(Input(Mutex::new(self.input))))
+            .add_service(FileSyncServer::new(Files(self.directories)))
+            .add_service(FileSendServer::new(Exports(self.export)).max_decoding_message_size(MESSAGE_BYTES_MAX));
+        let serve =
+            |far| services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(far)]).chain(stream::pending()));
+        be_called(control, introduction, serve).await
+    }
+
+    fn introduction(&self) -> Result<MetadataMap, Status> {
+        let value = |text: &str| {
+            let value = text.parse::<MetadataValue<Ascii>>();
+            value.map_err(|_| Status::internal("the session cannot be named"))
+        };
+        let mut metadata = MetadataMap::new();
+        metadata.insert(SESSION, value(&self.id)?);
+        metadata.insert("x-docker-expose-session-sharedkey", value(&self.shared)?);
+        for (service, method) in METHODS {
+            metadata.append(METHOD, value(&format!("/{service}/{method}"))?);
+        }
+        Ok(metadata)
+    }
+}
+
+/// Opens a session, in which BuildKit calls over a call of ours: `serve` is given the end where it is answered.
+///
+/// # Errors
+/// Always in the end: BuildKit is gone, or nobody answers it any more.
+pub(crate) async fn be_called<S: Future>(
+    mut control: ControlClient<Channel>,
+    introduction: MetadataMap,
+    serve: impl FnOnce(DuplexStream) -> S,
+) -> Result<Infallible, Status> {
+    let (near, far) = duplex(BUFFER);
+    let (said, mut heard) = split(near);
+    let request = Request::from_parts(introduction, Extensions::default(), messages_of(said));
+    let mut calls = bytes_of(control.session(request).await?.into_inner(), |part| part.data);
+    // Cancel safe: when either has ended, the other has nobody to talk to.
+    tokio::select! {
+        _ = serve(far) => {}
+        _ = copy(&mut calls, &mut heard) => {}
+    }
+    Err(Status::unavailable("BuildKit has ended the session"))
+}
+
+/// What is read, as it goes over a call.
+pub(crate) fn messages_of(
+    source: impl AsyncRead + Send + 'static,
+) -> impl Stream<Item = BytesMessage> + Send + 'static {
+    let parts = ReaderStream::with_capacity(source, BUFFER).filter_map(|part| ready(part.ok()));
+    parts.map(|part| BytesMessage { data: part.into() })
+}

@@ -1,0 +1,150 @@
+//! The short syntaxes of ports, volumes and devices, made long.
+
+use skep_common::port::{parse_range, split_protocol};
+
+use crate::location::{Error, Place, Result, Warning};
+use crate::node::{Map, Node, Value};
+
+/// `[[HOST:]PUBLISHED:]TARGET[/PROTOCOL]`, of which each may be a range: a port for each.
+///
+/// # Errors
+/// There are no such ports.
+pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
+    let invalid = |what: &str| Error::at(place, format!("invalid port {text:?}: {what}"));
+    let (ports, protocol) = split_protocol(text);
+    let protocol = protocol.to_ascii_lowercase();
+    let (before, target) = ports.rsplit_once(':').unwrap_or(("", ports));
+    let (host, published) = before.rsplit_once(':').unwrap_or(("", before));
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let port = |(published, target): (String, String)| {
+        let fields = [
+            ("mode", "ingress"),
+            ("host_ip", host),
+            ("target", target.as_str()),
+            ("published", published.as_str()),
+            ("protocol", protocol.as_str()),
+        ];
+        Node::texts(place, fields)
+    };
+    Ok(paired(published, target, invalid)?.into_iter().map(port).collect())
+}
+
+/// A port in the long syntax whose `target` is a range: one like it for each.
+///
+/// # Errors
+/// There are no such ports.
+pub(crate) fn port_range(long: &Node) -> Result<Vec<Node>> {
+    let invalid = |what: &str| Error::at(&long.place, format!("invalid range of ports: {what}"));
+    let port = |(published, target): (String, String)| {
+        let mut port = long.clone();
+        if let Some(fields) = port.as_map_mut() {
+            fields.set("target", Node::text(&long.place, target));
+            if !published.is_empty() {
+                fields.set("published", Node::text(&long.place, published));
+            }
+        }
+        port
+    };
+    Ok(paired(long.text_of("published"), long.text_of("target"), invalid)?.into_iter().map(port).collect())
+}
+
+/// Each port of the container, after what it is published as.
+fn paired(published: &str, target: &str, invalid: impl Fn(&str) -> Error) -> Result<Vec<(String, String)>> {
+    let (first, last) = parse_range(target)
+        .filter(|(first, _)| *first > 0)
+        .ok_or_else(|| invalid(&format!("{target:?} is neither a port of the container nor a range of them")))?;
+    let range = match published {
+        "" => None,
+        range => Some(parse_range(range).ok_or_else(|| invalid(&format!("{range:?} is no port of the host")))?),
+    };
+    if range.is_some_and(|(from, to)| first != last && to - from != last - first) {
+        return Err(invalid("there are not as many ports of the host as of the container"));
+    }
+    let port = |target: u16| {
+        let published = match range {
+            Some((from, _)) if first != last => (from + (target - first)).to_string(),
+            _ => published.to_owned(),
+        };
+        (published, target.to_string())
+    };
+    Ok((first..=last).map(port).collect())
+}
+
+/// `[SOURCE:]TARGET[:OPTIONS]`.
+///
+/// # Errors
+/// It has no target, or too many parts.
+pub(crate) fn volume(place: &Place, text: &str) -> Result<Node> {
+    let invalid = |why: &str| Error::at(place, format!("invalid spec: {text}: {why}"));
+    let parts: Vec<&str> = text.split(':').collect();
+    if parts.iter().any(|part| part.is_empty()) {
+        return Err(invalid("empty section between colons"));
+    }
+    let (source, target, options) = match parts.as_slice() {
+        [target] => ("", *target, ""),
+        [source, target] => (*source, *target, ""),
+        [source, target, options] => (*source, *target, *options),
+        _ => return Err(invalid("too many colons")),
+    };
+    let is_path = source.starts_with(['.', '/', '~']);
+    let kind = if is_path { "bind" } else { "volume" };
+    let mut bind = vec![("create_host_path", "true")];
+    let (mut read_only, mut no_copy) = ("", "");
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" => read_only = "true",
+            "rw" => read_only = "",
+            "nocopy" => no_copy = "true",
+            "z" | "Z" => bind.push(("selinux", option)),
+            "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => bind.push(("propagation", option)),
+            // Consistency options are for Docker Desktop. See `unknown_volume_options` for the rest.
+            _ => {}
+        }
+    }
+    let mut mount =
+        Node::texts(place, [("type", kind), ("source", source), ("target", target), ("read_only", read_only)]);
+    if let Some(fields) = mount.as_map_mut() {
+        if is_path {
+            let mut options = Map::default();
+            bind.into_iter().for_each(|(key, value)| options.set(key, Node::text(place, value)));
+            fields.set("bind", Node::new(place, Value::Map(options)));
+        } else if !no_copy.is_empty() {
+            fields.set("volume", Node::texts(place, [("nocopy", no_copy)]));
+        }
+    }
+    Ok(mount)
+}
+
+/// A warning for each option of a short volume that Compose ignores.
+pub(crate) fn unknown_volume_options(document: &Node) -> Vec<Warning> {
+    const KNOWN: &str = "ro rw nocopy cached consistent delegated z Z private rprivate shared rshared slave rslave";
+    let services = document.get("services").and_then(Node::as_map).into_iter().flat_map(|services| &services.0);
+    let volumes = services.filter_map(|service| service.value.get("volumes")?.as_list()).flatten();
+    let mut warnings = Vec::new();
+    for (volume, text) in volumes.filter_map(|volume| Some((volume, volume.as_text()?))) {
+        for option in text.split(':').nth(2).unwrap_or_default().split(',') {
+            if !option.is_empty() && !KNOWN.split(' ').any(|known| known == option) {
+                let message = format!("volume {text}: the unknown option {option:?} is ignored");
+                warnings.push(Warning { place: Some(volume.place.clone()), message });
+            }
+        }
+    }
+    warnings
+}
+
+/// `SOURCE[:TARGET[:PERMISSIONS]]`, or the name of a device of the Container Device Interface.
+pub(crate) fn device(place: &Place, text: &str) -> Node {
+    let mut parts = text.splitn(3, ':');
+    let source = parts.next().unwrap_or_default();
+    let (target, permissions) = (parts.next().unwrap_or(source), parts.next().unwrap_or_default());
+    let (target, permissions) = match is_permissions(target) {
+        // As docker's client: a second part that is no path says what may be done.
+        true => (source, target),
+        false => (target, permissions),
+    };
+    Node::texts(place, [("source", source), ("target", target), ("permissions", permissions)])
+}
+
+fn is_permissions(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| b"rwm".contains(&byte))
+}

@@ -1,0 +1,257 @@
+//! JSON as docker's daemon reads it, which is written in Go: `null` is the empty value of whatever is expected in its place,
+//! and a name is known whatever the case of its letters. Many clients write the former where they have nothing to say, and
+//! some call fields as their own language would.
+
+use std::mem;
+
+use serde::de::value::{MapDeserializer, SeqDeserializer};
+use serde::de::{Error as _, IntoDeserializer, Visitor};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+use serde_json::{Error, Map, Value};
+
+/// A value to be read so, and all that is in it.
+pub struct Lenient(pub Value);
+
+macro_rules! empty_for_null {
+    ($($method:ident => $empty:expr,)+) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            match self.0 {
+                Value::Null => Self($empty).deserialize_any(visitor),
+                _ => self.deserialize_any(visitor),
+            }
+        }
+    )+};
+}
+
+impl<'de> Deserializer<'de> for Lenient {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.0 {
+            Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(Self))),
+            Value::Object(fields) => {
+                visitor.visit_map(MapDeserializer::new(fields.into_iter().map(|(name, value)| (name, Self(value)))))
+            }
+            // Not left to the value, for whose arrays and objects every visitor would be compiled once more.
+            Value::Null => visitor.visit_unit(),
+            Value::Bool(value) => visitor.visit_bool(value),
+            Value::Number(number) => number.deserialize_any(visitor),
+            Value::String(text) => visitor.visit_string(text),
+        }
+    }
+
+    empty_for_null! {
+        deserialize_bool => Value::Bool(false),
+        deserialize_i8 => Value::from(0),
+        deserialize_i16 => Value::from(0),
+        deserialize_i32 => Value::from(0),
+        deserialize_i64 => Value::from(0),
+        deserialize_u8 => Value::from(0),
+        deserialize_u16 => Value::from(0),
+        deserialize_u32 => Value::from(0),
+        deserialize_u64 => Value::from(0),
+        deserialize_f32 => Value::from(0),
+        deserialize_f64 => Value::from(0),
+        deserialize_str => Value::from(""),
+        deserialize_string => Value::from(""),
+        deserialize_seq => Value::Array(Vec::new()),
+        deserialize_map => Value::Object(Map::new()),
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.0 {
+            Value::Null => visitor.visit_none(),
+            _ => visitor.visit_some(self),
+        }
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match self.0 {
+            Value::Object(fields) => Fields(fields).take(names).deserialize_map(visitor),
+            value => Self(value).deserialize_map(visitor),
+        }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.0.deserialize_enum(name, variants, visitor)
+    }
+
+    forward_to_deserialize_any! {
+        char bytes byte_buf unit unit_struct tuple tuple_struct identifier ignored_any
+    }
+}
+
+impl<'de> IntoDeserializer<'de, Error> for Lenient {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+/// An object that several types read, one after the other: a structure takes the fields that it has, and a map what is left.
+pub(crate) struct Fields(Map<String, Value>);
+
+impl Fields {
+    fn take(&mut self, names: &'static [&'static str]) -> Lenient {
+        let mut taken = Map::new();
+        for (name, value) in mem::take(&mut self.0) {
+            // Go, too, goes by the last one where a field is there twice.
+            match spelled(names, &name) {
+                Some(name) => taken.insert(name.to_owned(), value),
+                None => self.0.insert(name, value),
+            };
+        }
+        Lenient(Value::Object(taken))
+    }
+}
+
+/// The name that is meant.
+fn spelled(names: &[&'static str], given: &str) -> Option<&'static str> {
+    let exact = names.iter().find(|name| **name == given);
+    exact.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(given))).copied()
+}
+
+impl<'de> Deserializer<'de> for &mut Fields {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        Lenient(Value::Object(mem::take(&mut self.0))).deserialize_any(visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.take(names).deserialize_map(visitor)
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
+        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
+    }
+}
+
+/// Reads an object that is no single type's.
+pub(crate) fn shared<'de, D: Deserializer<'de>, T>(
+    deserializer: D,
+    read: impl FnOnce(&mut Fields) -> Result<T, Error>,
+) -> Result<T, D::Error> {
+    read(&mut Fields(Map::deserialize(deserializer)?)).map_err(D::Error::custom)
+}
+
+/// Reads and writes types whose objects have more than their own fields: these parts, in this order. Serde would read the
+/// parts by itself, but neither `null` nor names as docker does.
+///
+/// Such a type is its own `remote` to serde, which leaves the traits to this, and its parts are skipped where it is read.
+macro_rules! with_parts {
+    ($($kind:ident: $($part:ident)+;)+) => {$(
+        impl serde::Serialize for $kind {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+                Self::serialize(self, serializer)
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $kind {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
+                $crate::json::shared(deserializer, |fields| {
+                    let mut read = Self::deserialize(&mut *fields)?;
+                    $(read.$part = serde::Deserialize::deserialize(&mut *fields)?;)+
+                    Ok(read)
+                })
+            }
+        }
+    )+};
+}
+
+pub(crate) use with_parts;
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::create::CreateRequest;
+    use crate::mount::Mount;
+    use crate::service::ServiceSpec;
+    use crate::swarm::InitRequest;
+
+    fn read<T: for<'de> Deserialize<'de>>(body: Value) -> T {
+        T::deserialize(Lenient(body)).unwrap()
+    }
+
+    #[test]
+    fn null_is_the_empty_value() {
+        // As docker-py writes a tmpfs, and a swarm whose raft has one setting.
+        let mount: Mount = read(json!({"Type": "tmpfs", "Source": null, "Target": "/t", "ReadOnly": false}));
+        assert_eq!((mount.source.as_str(), mount.target.as_str()), ("", "/t"));
+        let init: InitRequest = read(json!({
+            "ForceNewCluster": null, "SubnetSize": null, "DefaultAddrPool": null,
+            "Spec": {"Raft": {"SnapshotInterval": 5000, "ElectionTick": null}, "Dispatcher": null},
+        }));
+        assert_eq!((init.spec.raft.snapshot_interval, init.spec.raft.election_tick), (Some(5000), 0));
+        let spec: ServiceSpec = read(json!({"Labels": {"a": null}, "TaskTemplate": {"ForceUpdate": null}}));
+        assert_eq!(spec.labels, Some([("a".to_owned(), String::new())].into()));
+    }
+
+    #[test]
+    fn null_is_the_empty_value_in_every_part_of_an_object() {
+        let request: CreateRequest = read(json!({
+            "Image": "x", "Hostname": null, "Domainname": null, "User": null, "WorkingDir": null, "Tty": null,
+            "OpenStdin": null, "AttachStdin": null, "AttachStdout": null, "AttachStderr": null,
+            "ExposedPorts": {"80/tcp": null}, "Cmd": ["a", null],
+            "HostConfig": {"NetworkMode": null, "Ulimits": [{"Name": "nofile", "Soft": null, "Hard": 2}]},
+        }));
+        let config = request.config;
+        assert_eq!((config.image.as_str(), config.hostname.as_str(), config.tty), ("x", "", false));
+        assert_eq!(config.exposed_ports.unwrap().names().collect::<Vec<_>>(), ["80/tcp"]);
+        assert_eq!(config.cmd.unwrap(), ["a", ""]);
+        let limits = request.host_config.unwrap().resources.ulimits.flatten().unwrap();
+        assert_eq!((limits[0].soft, limits[0].hard), (0, 2));
+        assert!(request.other.is_empty());
+    }
+
+    #[test]
+    fn names_are_known_in_any_case() {
+        let request: CreateRequest = read(json!({
+            "image": "x", "labels": {"Image": "1", "image": "2"}, "unheardOf": 1,
+            "hostconfig": {"networkMode": "none", "nanoCPUs": 5, "mounts": [{"type": "tmpfs", "target": "/t"}]},
+        }));
+        assert_eq!((request.config.image.as_str(), request.config.labels.unwrap().len()), ("x", 2));
+        let host = request.host_config.unwrap();
+        assert_eq!((host.network_mode.as_str(), host.resources.nano_cpus), ("none", Some(5)));
+        assert_eq!(host.mounts.unwrap()[0].target, "/t");
+        assert_eq!(request.other.keys().collect::<Vec<_>>(), ["unheardOf"]);
+        // Docker's reference calls it so, and its engine otherwise.
+        let container = json!({"HealthCheck": {"Test": ["NONE"]}});
+        let spec: ServiceSpec = read(json!({"TaskTemplate": {"ContainerSpec": container}}));
+        assert!(spec.task_template.container_spec.unwrap().healthcheck.is_some());
+    }
+
+    #[test]
+    fn what_says_something_is_read_as_it_is() {
+        let body =
+            json!({"Labels": {"a": "b"}, "TaskTemplate": {"ForceUpdate": 3}, "Mode": {"Global": {}}, "New": [null]});
+        let spec: ServiceSpec = read(body.clone());
+        assert_eq!(spec, serde_json::from_value::<ServiceSpec>(body.clone()).unwrap());
+        assert_eq!(serde_json::to_value(&spec).unwrap(), body);
+        assert!(serde_json::from_value::<ServiceSpec>(json!({"Labels": "a"})).is_err());
+    }
+}

@@ -1,0 +1,225 @@
+//! The types of requests beside the fields that docker publishes for them: version 1.55 of its reference, and `MacAddress` and
+//! `KernelMemoryTCP` of older ones. A field that is in neither of these lists would be left out in silence, or refused without
+//! anybody having thought of it.
+
+use serde::de::value::Error;
+use serde::de::{Error as _, Visitor};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+
+use skep_test_support::docker_fields::HOST_CONFIG;
+
+use super::{blob, create, exec, mount, network, node, privileges, service, swarm, volume};
+
+/// What no type has, and why.
+const NOT_READ: [(&str, &str, &str); 2] = [
+    ("POST /containers/{id}/update", "Init", "to docker, too, it says nothing there"),
+    ("POST /volumes/create", "ClusterVolumeSpec", "there are no volumes of the Container Storage Interface"),
+];
+
+/// A body or a part of one, the names of our fields, and those that docker publishes.
+type Body = (&'static str, Vec<String>, &'static str);
+
+/// Asks a type for the names of its fields.
+struct Names;
+
+impl<'de> Deserializer<'de> for Names {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        Err(Error::custom(""))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        names: &'static [&'static str],
+        _: V,
+    ) -> Result<V::Value, Error> {
+        Err(Error::custom(names.join(" ")))
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
+        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
+    }
+}
+
+fn names<T>(read: impl FnOnce(Names) -> Result<T, Error>) -> Vec<String> {
+    let told = read(Names).err().map(|names| names.to_string()).unwrap_or_default();
+    told.split_whitespace().map(str::to_owned).collect()
+}
+
+#[test]
+fn each_published_field_is_read_or_left_out_for_a_reason() {
+    for (body, known, published) in [containers(), others(), swarms(), services()].concat() {
+        assert!(!known.is_empty(), "{body}");
+        for name in published.split_whitespace() {
+            let is_known = known.iter().any(|known| known.eq_ignore_ascii_case(name));
+            let is_left_out = NOT_READ.iter().any(|(place, field, _)| (*place, *field) == (body, name));
+            assert!(is_known != is_left_out, "{body}: {name}");
+        }
+    }
+}
+
+fn containers() -> Vec<Body> {
+    vec![
+        (
+            "POST /containers/create",
+            [names(create::CreateRequest::deserialize), names(create::Config::deserialize)].concat(),
+            "Hostname Domainname User AttachStdin AttachStdout AttachStderr ExposedPorts Tty OpenStdin StdinOnce \
+             Env Cmd Healthcheck ArgsEscaped Image Volumes WorkingDir Entrypoint NetworkDisabled MacAddress \
+             OnBuild Labels StopSignal StopTimeout Shell HostConfig NetworkingConfig",
+        ),
+        (
+            "HostConfig",
+            [names(create::HostConfig::deserialize), names(create::Resources::deserialize)].concat(),
+            HOST_CONFIG,
+        ),
+        (
+            "POST /containers/{id}/update",
+            [names(create::UpdateRequest::deserialize), names(create::Resources::deserialize)].concat(),
+            "CpuShares Memory CgroupParent BlkioWeight BlkioWeightDevice BlkioDeviceReadBps BlkioDeviceWriteBps \
+             BlkioDeviceReadIOps BlkioDeviceWriteIOps CpuPeriod CpuQuota CpuRealtimePeriod CpuRealtimeRuntime \
+             CpusetCpus CpusetMems Devices DeviceCgroupRules DeviceRequests KernelMemoryTCP MemoryReservation \
+             MemorySwap MemorySwappiness NanoCpus OomKillDisable Init PidsLimit Ulimits CpuCount CpuPercent \
+             IOMaximumIOps IOMaximumBandwidth RestartPolicy",
+        ),
+        (
+            "HealthConfig",
+            names(create::HealthConfig::deserialize),
+            "Test Interval Timeout Retries StartPeriod StartInterval",
+        ),
+        (
+            "EndpointSettings",
+            names(create::EndpointSettings::deserialize),
+            "IPAMConfig Links MacAddress Aliases DriverOpts GwPriority NetworkID EndpointID Gateway IPAddress \
+             IPPrefixLen IPv6Gateway GlobalIPv6Address GlobalIPv6PrefixLen DNSNames",
+        ),
+        ("EndpointIPAMConfig", names(create::EndpointAddresses::deserialize), "IPv4Address IPv6Address LinkLocalIPs"),
+        ("DeviceRequest", names(create::DeviceRequest::deserialize), "Driver Count DeviceIDs Capabilities Options"),
+        (
+            "Mount",
+            names(mount::Mount::deserialize),
+            "Target Source Type ReadOnly Consistency BindOptions VolumeOptions ImageOptions TmpfsOptions",
+        ),
+        (
+            "BindOptions",
+            names(mount::BindOptions::deserialize),
+            "Propagation NonRecursive CreateMountpoint ReadOnlyNonRecursive ReadOnlyForceRecursive",
+        ),
+        ("VolumeOptions", names(mount::VolumeOptions::deserialize), "NoCopy Labels DriverConfig Subpath"),
+        ("ImageOptions", names(mount::ImageOptions::deserialize), "Subpath"),
+        ("TmpfsOptions", names(mount::TmpfsOptions::deserialize), "SizeBytes Mode Options"),
+    ]
+}
+
+fn others() -> Vec<Body> {
+    vec![
+        (
+            "POST /containers/{id}/exec",
+            names(exec::ExecRequest::deserialize),
+            "AttachStdin AttachStdout AttachStderr ConsoleSize DetachKeys Tty Env Cmd Privileged User WorkingDir",
+        ),
+        ("POST /exec/{id}/start", names(exec::StartRequest::deserialize), "Detach Tty ConsoleSize"),
+        (
+            "POST /volumes/create",
+            names(volume::CreateRequest::deserialize),
+            "Name Driver DriverOpts Labels ClusterVolumeSpec",
+        ),
+        (
+            "POST /networks/create",
+            names(network::CreateRequest::deserialize),
+            "Name Driver Scope Internal Attachable Ingress ConfigOnly ConfigFrom IPAM EnableIPv4 EnableIPv6 \
+             Options Labels",
+        ),
+        ("IPAM", names(network::Ipam::deserialize), "Driver Config Options"),
+        ("IPAMConfig", names(network::IpamConfig::deserialize), "Subnet IPRange Gateway AuxiliaryAddresses"),
+        ("POST /networks/{id}/connect", names(network::ConnectRequest::deserialize), "Container EndpointConfig"),
+        ("POST /networks/{id}/disconnect", names(network::DisconnectRequest::deserialize), "Container Force"),
+    ]
+}
+
+fn swarms() -> Vec<Body> {
+    vec![
+        (
+            "POST /swarm/init",
+            names(swarm::InitRequest::deserialize),
+            "ListenAddr AdvertiseAddr DataPathAddr DataPathPort DefaultAddrPool ForceNewCluster SubnetSize Spec",
+        ),
+        (
+            "POST /swarm/join",
+            names(swarm::JoinRequest::deserialize),
+            "ListenAddr AdvertiseAddr DataPathAddr RemoteAddrs JoinToken",
+        ),
+        (
+            "SwarmSpec",
+            names(swarm::SwarmSpec::deserialize),
+            "Name Labels Orchestration Raft Dispatcher CAConfig EncryptionConfig TaskDefaults",
+        ),
+        (
+            "Raft",
+            names(swarm::Raft::deserialize),
+            "SnapshotInterval KeepOldSnapshots LogEntriesForSlowFollowers ElectionTick HeartbeatTick",
+        ),
+        (
+            "CAConfig",
+            names(swarm::CaConfig::deserialize),
+            "NodeCertExpiry ExternalCAs SigningCACert SigningCAKey ForceRotate",
+        ),
+        ("NodeSpec", names(node::NodeSpec::deserialize), "Name Labels Role Availability"),
+        ("SecretSpec", names(blob::BlobSpec::deserialize), "Name Labels Data Driver Templating"),
+        ("ConfigSpec", names(blob::BlobSpec::deserialize), "Name Labels Data Templating"),
+    ]
+}
+
+fn services() -> Vec<Body> {
+    vec![
+        (
+            "ServiceSpec",
+            names(service::ServiceSpec::deserialize),
+            "Name Labels TaskTemplate Mode UpdateConfig RollbackConfig Networks EndpointSpec",
+        ),
+        (
+            "TaskSpec",
+            names(service::TaskSpec::deserialize),
+            "PluginSpec ContainerSpec NetworkAttachmentSpec Resources RestartPolicy Placement ForceUpdate Runtime \
+             Networks LogDriver",
+        ),
+        (
+            "ContainerSpec",
+            names(service::ContainerSpec::deserialize),
+            "Image Labels Command Args Hostname Env Dir User Groups Privileges TTY OpenStdin ReadOnly Mounts \
+             StopSignal StopGracePeriod HealthCheck Hosts DNSConfig Secrets OomScoreAdj Configs Isolation Init \
+             Sysctls CapabilityAdd CapabilityDrop Ulimits",
+        ),
+        (
+            "Privileges",
+            names(privileges::Privileges::deserialize),
+            "CredentialSpec SELinuxContext Seccomp AppArmor NoNewPrivileges",
+        ),
+        ("SELinuxContext", names(privileges::SelinuxContext::deserialize), "Disable User Role Type Level"),
+        ("Seccomp", names(privileges::Seccomp::deserialize), "Mode Profile"),
+        ("AppArmor", names(privileges::AppArmor::deserialize), "Mode"),
+        (
+            "Resources",
+            names(service::ResourceRequirements::deserialize),
+            "Limits Reservations SwapBytes MemorySwappiness",
+        ),
+        ("Limit", names(service::Amounts::deserialize), "NanoCPUs MemoryBytes Pids"),
+        ("ResourceObject", names(service::Amounts::deserialize), "NanoCPUs MemoryBytes GenericResources"),
+        ("RestartPolicy", names(service::RestartPolicy::deserialize), "Condition Delay MaxAttempts Window"),
+        ("Placement", names(service::Placement::deserialize), "Constraints Preferences MaxReplicas Platforms"),
+        (
+            "UpdateConfig",
+            names(service::UpdateConfig::deserialize),
+            "Parallelism Delay FailureAction Monitor MaxFailureRatio Order",
+        ),
+        ("NetworkAttachmentConfig", names(service::NetworkAttachmentConfig::deserialize), "Target Aliases DriverOpts"),
+        ("EndpointSpec", names(service::EndpointSpec::deserialize), "Mode Ports"),
+        (
+            "EndpointPortConfig",
+            names(service::PortConfig::deserialize),
+            "Name Protocol TargetPort PublishedPort PublishMode",
+        ),
+    ]
+}

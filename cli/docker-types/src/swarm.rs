@@ -1,0 +1,230 @@
+//! The swarm itself: `GET /swarm`, and the bodies of `POST /swarm/init`, `/swarm/join` and `/swarm/update`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::json::with_parts;
+use super::mount::Driver;
+use super::node::TlsInfo;
+use super::service::{GenericResource, Version};
+
+with_parts! {
+    SwarmSpec: other;
+    InitRequest: advertised other;
+    JoinRequest: advertised other;
+}
+
+/// The swarm, as a manager tells it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Swarm {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub version: Version,
+    pub created_at: String,
+    pub updated_at: String,
+    pub spec: SwarmSpec,
+    #[serde(rename = "TLSInfo", skip_serializing_if = "Option::is_none")]
+    pub tls_info: Option<TlsInfo>,
+    pub root_rotation_in_progress: bool,
+    pub default_addr_pool: Option<Vec<String>>,
+    pub subnet_size: u32,
+    pub data_path_port: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub join_tokens: Option<JoinTokens>,
+}
+
+/// The swarm, as a node tells it of which it is a manager.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterInfo {
+    #[serde(rename = "ID")]
+    pub id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<Version>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub updated_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spec: Option<SwarmSpec>,
+    #[serde(rename = "TLSInfo", skip_serializing_if = "Option::is_none")]
+    pub tls_info: Option<TlsInfo>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub root_rotation_in_progress: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_addr_pool: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subnet_size: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_path_port: Option<u32>,
+}
+
+/// What a new node has to show.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct JoinTokens {
+    pub worker: String,
+    pub manager: String,
+}
+
+/// How it behaves; times in nanoseconds.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, remote = "Self")]
+pub struct SwarmSpec {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    pub labels: Option<BTreeMap<String, String>>,
+    pub orchestration: Orchestration,
+    pub raft: Raft,
+    pub dispatcher: Dispatcher,
+    #[serde(rename = "CAConfig")]
+    pub ca_config: CaConfig,
+    pub task_defaults: TaskDefaults,
+    pub encryption_config: EncryptionConfig,
+    #[serde(flatten, skip_deserializing)]
+    pub other: Map<String, Value>,
+}
+
+/// Of tasks.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Orchestration {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task_history_retention_limit: Option<i64>,
+    /// How nodes are chosen for tasks, `spread` or `binpack`; docker has no word for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement_strategy: Option<String>,
+}
+
+/// Of the log that the managers share.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Raft {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_interval: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_old_snapshots: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_entries_for_slow_followers: Option<u64>,
+    pub election_tick: u32,
+    pub heartbeat_tick: u32,
+}
+
+/// Of the nodes.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Dispatcher {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub heartbeat_period: Option<i64>,
+}
+
+/// Of certificates.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CaConfig {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_cert_expiry: Option<i64>,
+    #[serde(rename = "ExternalCAs", skip_serializing_if = "Option::is_none")]
+    pub external_cas: Option<Vec<ExternalCa>>,
+    #[serde(rename = "SigningCACert", skip_serializing_if = "Option::is_none")]
+    pub signing_ca_cert: Option<String>,
+    #[serde(rename = "SigningCAKey", skip_serializing_if = "Option::is_none")]
+    pub signing_ca_key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub force_rotate: Option<u64>,
+}
+
+/// Somebody outside of the swarm who signs the nodes' certificates.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ExternalCa {
+    pub protocol: String,
+    #[serde(rename = "URL")]
+    pub url: String,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub options: BTreeMap<String, String>,
+    #[serde(rename = "CACert")]
+    pub ca_cert: String,
+}
+
+/// Of tasks that do not say.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TaskDefaults {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_driver: Option<Driver>,
+}
+
+/// Of what the managers keep.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EncryptionConfig {
+    pub auto_lock_managers: bool,
+}
+
+/// `POST /swarm/init`
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, remote = "Self")]
+pub struct InitRequest {
+    pub listen_addr: String,
+    pub advertise_addr: String,
+    pub data_path_addr: String,
+    pub data_path_port: u32,
+    pub force_new_cluster: bool,
+    pub spec: SwarmSpec,
+    pub auto_lock_managers: bool,
+    pub availability: String,
+    pub default_addr_pool: Option<Vec<String>>,
+    pub subnet_size: u32,
+    #[serde(flatten, skip_deserializing)]
+    pub advertised: Advertised,
+    #[serde(flatten, skip_deserializing)]
+    pub other: Map<String, Value>,
+}
+
+/// What a machine says of itself at the wish of its owner; what is not given stays as it was. Docker's engine has it in
+/// its own settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Advertised {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub engine_labels: Option<BTreeMap<String, String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generic_resources: Option<Vec<GenericResource>>,
+}
+
+/// `POST /swarm/join`
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, remote = "Self")]
+pub struct JoinRequest {
+    pub listen_addr: String,
+    pub advertise_addr: String,
+    pub data_path_addr: String,
+    pub remote_addrs: Option<Vec<String>>,
+    pub join_token: String,
+    pub availability: String,
+    #[serde(flatten, skip_deserializing)]
+    pub advertised: Advertised,
+    #[serde(flatten, skip_deserializing)]
+    pub other: Map<String, Value>,
+}
+
+impl From<Swarm> for ClusterInfo {
+    fn from(swarm: Swarm) -> Self {
+        Self {
+            id: swarm.id,
+            version: Some(swarm.version),
+            created_at: Some(swarm.created_at),
+            updated_at: Some(swarm.updated_at),
+            spec: Some(swarm.spec),
+            tls_info: swarm.tls_info,
+            root_rotation_in_progress: Some(swarm.root_rotation_in_progress),
+            default_addr_pool: swarm.default_addr_pool,
+            subnet_size: Some(swarm.subnet_size),
+            data_path_port: Some(swarm.data_path_port),
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The connection to the swarm, through the local agent.
+
+use crate::ErrorKind;
+use crate::engine::Engine;
+use crate::error::{Error, Result};
+use serde::{Deserialize, Serialize};
+use skep_cluster::api::{Cluster, GetClusterRequest};
+use skep_cluster::client::Client;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+impl Swarm {
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    /// Those that have not said in time whether they take a password: a stack waits for each once, not for each service.
+    pub(crate) fn silent_registries(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.silent_registries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// The swarm itself.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotAManager`].
+    pub(crate) async fn cluster(&self) -> Result<Cluster> {
+        Ok(self.client().get_cluster(GetClusterRequest {}).await?.cluster.unwrap_or_default())
+    }
+}
+
+/// A connection to the swarm.
+#[derive(Debug, Clone)]
+pub struct Swarm {
+    client: Client,
+    /// The node through which it is asked.
+    engine: Engine,
+    silent_registries: Arc<Mutex<BTreeSet<String>>>,
+}
+
+/// The same error, but for what is not there, which has words of its own.
+pub(crate) fn unless_missing(error: skep_cluster::Error, missing: impl FnOnce() -> String) -> Error {
+    match error.kind() {
+        ErrorKind::NotFound => Error::not_found(missing()),
+        _ => error.into(),
+    }
+}
+
+/// What a node is in its swarm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// It runs tasks.
+    Worker,
+    /// It keeps the swarm's state, too.
+    Manager,
+}
+
+impl Role {
+    /// Docker's word.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Worker => "worker",
+            Self::Manager => "manager",
+        }
+    }
+
+    /// The role of a word.
+    ///
+    /// # Errors
+    /// [`ErrorKind::BadArgument`] for a word that is none.
+    pub fn of_word(word: &str) -> Result<Self> {
+        match word {
+            "worker" => Ok(Self::Worker),
+            "manager" => Ok(Self::Manager),
+            _ => Err(Error::bad_argument(format!("unknown role {word}"))),
+        }
+    }
+}
+
+impl Engine {
+    /// The swarm that this node is in.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Forbidden`] for callers who are not root, [`ErrorKind::NotInSwarm`], and
+    /// [`ErrorKind::Unavailable`] where the agent does not run.
+    pub async fn swarm(&self) -> Result<Swarm> {
+        Ok(Swarm { client: self.agent().await?, engine: self.clone(), silent_registries: Arc::default() })
+    }
+}

@@ -1,0 +1,42 @@
+//! Converts the swarm's CA settings to Docker's JSON.
+
+use crate::docker::node::TlsInfo;
+use crate::docker::swarm::ExternalCa;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skep_cluster::api;
+use skep_cluster::api::{ExternalCaProtocol, NodeAuthority, RootCa};
+use skep_cluster::ca::name_and_key;
+
+/// As docker tells them.
+pub(crate) fn told(authority: &api::ExternalCa) -> ExternalCa {
+    ExternalCa {
+        protocol: match authority.protocol() {
+            ExternalCaProtocol::Cfssl => CFSSL.to_owned(),
+        },
+        url: authority.url.clone(),
+        options: authority.options.clone(),
+        ca_cert: String::from_utf8_lossy(&authority.ca_cert).into_owned(),
+    }
+}
+
+/// What docker tells of a node that stands so towards the swarm's authority. A root that is no longer the swarm's is named
+/// by its digest.
+pub(crate) fn tls_info(root: &RootCa, standing: &NodeAuthority) -> TlsInfo {
+    let known = |digest: &str| [Some(root), root.next()].into_iter().flatten().find(|root| root.cert_digest == digest);
+    let trusted = standing.trusted.iter().map(|digest| match known(digest) {
+        Some(root) => String::from_utf8_lossy(&root.cert_pem).into_owned(),
+        None => format!("# {digest}\n"),
+    });
+    let signer = known(&standing.signer).and_then(|signer| name_and_key(&signer.cert_pem));
+    let (subject, key) = signer.unzip();
+    let base64 = |der: Option<Vec<u8>>| der.map(|der| STANDARD.encode(der));
+    TlsInfo {
+        trust_root: Some(trusted.collect()),
+        cert_issuer_subject: base64(subject),
+        cert_issuer_public_key: base64(key),
+    }
+}
+
+/// The protocol's name.
+pub(crate) const CFSSL: &str = "cfssl";

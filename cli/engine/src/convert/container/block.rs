@@ -1,0 +1,102 @@
+//! Limits of block devices, from docker's request to what the runtime has, and back.
+
+use skep_runtime::config::{BlockLimit, BlockLimitKind};
+
+use crate::docker::Maybe;
+use crate::docker::create::{Resources, ThrottleDevice, WeightDevice};
+use crate::error::{Error, Result};
+
+/// Refuses what is no weight; 0 is none.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`].
+pub(crate) fn check_weight(weight: u16) -> Result<()> {
+    match weight {
+        0 | 10..=1000 => Ok(()),
+        _ => Err(Error::bad_argument("range of blkio weight is from 10 to 1000")),
+    }
+}
+
+/// What is asked of single block devices.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`] for a weight that is none.
+pub(crate) fn of_request(resources: &Resources) -> Result<Vec<BlockLimit>> {
+    let mut limits = Vec::new();
+    for WeightDevice { path, weight } in resources.blkio_weight_device.iter().flatten().flatten() {
+        check_weight(*weight)?;
+        limits.push(BlockLimit { device: path.into(), kind: BlockLimitKind::Weight, value: (*weight).into() });
+    }
+    for (kind, devices) in rates(resources) {
+        let limit = |device: &ThrottleDevice| BlockLimit { device: (&device.path).into(), kind, value: device.rate };
+        limits.extend(devices.iter().flatten().flatten().map(limit));
+    }
+    Ok(limits)
+}
+
+/// What no device is to be limited in: there is a list of such limits, and nothing in it.
+pub(crate) fn unlimited(resources: &Resources) -> Vec<BlockLimitKind> {
+    let weights = resources.blkio_weight_device.iter().flatten().any(Vec::is_empty);
+    let rates = rates(resources).into_iter().filter(|(_, devices)| devices.iter().flatten().any(Vec::is_empty));
+    weights.then_some(BlockLimitKind::Weight).into_iter().chain(rates.map(|(kind, _)| kind)).collect()
+}
+
+fn rates(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec<ThrottleDevice>>); 4] {
+    [
+        (BlockLimitKind::ReadBytes, &resources.blkio_device_read_bps),
+        (BlockLimitKind::WriteBytes, &resources.blkio_device_write_bps),
+        (BlockLimitKind::Reads, &resources.blkio_device_read_iops),
+        (BlockLimitKind::Writes, &resources.blkio_device_write_iops),
+    ]
+}
+
+/// As `inspect` shows them; what there is none of is left out.
+pub(crate) fn shown(limits: &[BlockLimit]) -> Resources {
+    let path = |limit: &BlockLimit| limit.device.to_string_lossy().into_owned();
+    let of = |kind| limits.iter().filter(move |limit| limit.kind == kind);
+    let weights = of(BlockLimitKind::Weight)
+        .map(|limit| WeightDevice { path: path(limit), weight: u16::try_from(limit.value).unwrap_or(u16::MAX) });
+    let rates = |kind| given(of(kind).map(|limit| ThrottleDevice { path: path(limit), rate: limit.value }).collect());
+    Resources {
+        blkio_weight_device: given(weights.collect()),
+        blkio_device_read_bps: rates(BlockLimitKind::ReadBytes),
+        blkio_device_write_bps: rates(BlockLimitKind::WriteBytes),
+        blkio_device_read_iops: rates(BlockLimitKind::Reads),
+        blkio_device_write_iops: rates(BlockLimitKind::Writes),
+        ..Resources::default()
+    }
+}
+
+fn given<T>(devices: Vec<T>) -> Maybe<Vec<T>> {
+    (!devices.is_empty()).then_some(Some(devices))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_asked_of_a_device_is_shown() {
+        let disk = |rate| ThrottleDevice { path: "/dev/sda".to_owned(), rate };
+        let asked = Resources {
+            blkio_weight_device: Some(Some(vec![WeightDevice { path: "/dev/sda".to_owned(), weight: 500 }])),
+            blkio_device_read_bps: Some(Some(vec![disk(1 << 20)])),
+            blkio_device_write_iops: Some(Some(vec![disk(7)])),
+            ..Resources::default()
+        };
+        assert_eq!(shown(&of_request(&asked).unwrap()), asked);
+        let light = Some(Some(vec![WeightDevice { path: "/dev/sda".to_owned(), weight: 5 }]));
+        assert!(of_request(&Resources { blkio_weight_device: light, ..Resources::default() }).is_err());
+    }
+
+    #[test]
+    fn only_an_empty_list_says_that_there_is_no_limit() {
+        let asked: Resources = serde_json::from_str(
+            r#"{"BlkioWeightDevice": [], "BlkioDeviceReadBps": null, "BlkioDeviceReadIOps": [{"Path": "/dev/sda", "Rate": 1}],
+                "BlkioDeviceWriteIOps": []}"#,
+        )
+        .unwrap();
+        assert_eq!(unlimited(&asked), [BlockLimitKind::Weight, BlockLimitKind::Writes]);
+    }
+}

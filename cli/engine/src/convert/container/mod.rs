@@ -1,0 +1,21 @@
+//! Converts Docker's container requests to the runtime's configuration.
+
+pub(crate) mod block;
+pub(crate) mod config;
+pub mod limits;
+pub mod mounts;
+pub(crate) mod networks;
+pub(crate) mod ports;
+pub(crate) mod validate;
+
+use crate::docker::{Empty, Named};
+
+/// The keys of one of Go's sets.
+pub(crate) fn set<'a>(items: impl IntoIterator<Item = &'a String>) -> Named<Empty> {
+    items.into_iter().map(|item| (item.clone(), Empty {})).collect()
+}
+
+/// As Go writes a list that was never begun: null.
+pub(crate) fn or_null(items: &[String]) -> Option<Vec<String>> {
+    (!items.is_empty()).then(|| items.to_vec())
+}

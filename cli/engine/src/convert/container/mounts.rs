@@ -1,0 +1,428 @@
+//! The mounts of a container that is to be made: `Binds`, `Mounts`, `Tmpfs` and `Volumes` of the request, in this order.
+//! The last only say that there is to be something: Compose names there whatever it mounts.
+
+use skep_common::mount_point;
+use skep_common::names::check_volume_name;
+use skep_runtime::config::{MountPoint, MountSpec as RuntimeMount};
+
+use crate::convert::container::or_null;
+use crate::docker::create::{CreateRequest, HostConfig};
+use crate::docker::mount::Mount;
+use crate::docker::{Named, refuse, refuse_all};
+use crate::error::{Error, Result};
+use crate::mount::{self, Kind, MountSpec, PROPAGATIONS};
+
+/// Everything that is to be mounted; two things at one place are refused, but for a volume that only has a place.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+pub(crate) fn of_request(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
+    let mut specs = Vec::new();
+    if let Some(host) = &request.host_config {
+        for text in host.binds.iter().flatten().flatten() {
+            specs.push(bind(text).map_err(Error::bad_argument)?);
+        }
+        for asked in host.mounts.iter().flatten() {
+            specs.push(from_docker(asked)?);
+        }
+        for (target, options) in host.tmpfs.iter().flat_map(Named::iter) {
+            specs.push(MountSpec::tmpfs(target, options));
+        }
+    }
+    for target in request.config.volumes.iter().flat_map(|volumes| volumes.names()) {
+        if !specs.iter().any(|spec| mount_point::same_place(&spec.target, target)) {
+            specs.push(MountSpec { target: target.to_owned(), ..MountSpec::default() });
+        }
+    }
+    let read =
+        |spec: &MountSpec| mount::check(spec).and_then(|()| mount::to_runtime(spec)).map_err(Error::bad_argument);
+    let mounts: Vec<RuntimeMount> = specs.iter().map(read).collect::<Result<_>>()?;
+    match mount_point::duplicate(mounts.iter().map(|mount| mount.target.as_str())) {
+        Some(target) => Err(Error::bad_argument(format!("Duplicate mount point: {target}"))),
+        None => Ok(mounts),
+    }
+}
+
+/// The same of a container that there is: each mount in one place, so that another container can be made of the answer.
+/// `Volumes` has those without a name.
+pub(crate) fn shown(mounts: &[RuntimeMount]) -> HostConfig {
+    let (mut binds, mut others, mut tmpfs) = (Vec::new(), Vec::new(), Named::default());
+    for mut spec in mounts.iter().map(mount::from_runtime) {
+        if spec.kind == Kind::Tmpfs {
+            if spec != MountSpec::tmpfs(&spec.target, &spec.tmpfs_options) {
+                spec.tmpfs_options = format!("ro,{}", spec.tmpfs_options).trim_end_matches(',').to_owned();
+            }
+            tmpfs.set(&spec.target, spec.tmpfs_options);
+            continue;
+        }
+        // Docker's binds of old have it so without a word.
+        match as_bind(&MountSpec { writable_below: false, ..spec.clone() }) {
+            Some(text) if text == spec.target => {}
+            Some(text) => binds.push(text),
+            None => others.push(to_docker(&spec)),
+        }
+    }
+    HostConfig {
+        binds: Some(or_null(&binds)),
+        mounts: (!others.is_empty()).then_some(others),
+        tmpfs: (!tmpfs.is_empty()).then_some(tmpfs),
+        ..HostConfig::default()
+    }
+}
+
+/// The same of a task's container: services have nothing but `Mounts`, and that is where programs look.
+pub(crate) fn shown_of_task(mounts: &[RuntimeMount]) -> HostConfig {
+    let one = |given: &RuntimeMount| {
+        let spec = mount::from_runtime(given);
+        let option = |name: &str| spec.tmpfs_options.split(',').find_map(|option| option.strip_prefix(name));
+        let tmpfs_size = option("size=").and_then(|size| size.parse().ok());
+        let tmpfs_mode = option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
+        to_docker(&MountSpec { tmpfs_size, tmpfs_mode, ..spec })
+    };
+    HostConfig { mounts: (!mounts.is_empty()).then(|| mounts.iter().map(one).collect()), ..shown(&[]) }
+}
+
+/// What is left for `Volumes`: the places of those without a name, but for what `host` has in `Mounts`.
+pub(crate) fn shown_as_volumes(points: &[MountPoint], host: &HostConfig) -> Vec<String> {
+    let is_shown = |target: &str| host.mounts.iter().flatten().any(|it| mount_point::same_place(&it.target, target));
+    let left = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
+    left.map(|point| point.target.clone()).collect()
+}
+
+/// What `-v` says for a mount, where it can.
+pub fn as_bind(spec: &MountSpec) -> Option<String> {
+    let flags = [("ro", spec.read_only), ("nocopy", spec.no_copy)].into_iter();
+    let flags = flags.filter_map(|(name, is_set)| is_set.then_some(name));
+    let options: Vec<&str> = flags.chain([spec.relabel.as_str(), &spec.propagation]).collect();
+    let options = options.into_iter().filter(|option| !option.is_empty()).collect::<Vec<_>>().join(",");
+    let parts = [spec.source.as_str(), &spec.target, &options].into_iter().filter(|part| !part.is_empty());
+    let text = parts.collect::<Vec<_>>().join(":");
+    (bind(&text).as_ref() == Ok(spec)).then_some(text)
+}
+
+/// A mount as a request carries it.
+pub fn to_docker(spec: &MountSpec) -> Mount {
+    use crate::docker::mount::{BindOptions, Driver, ImageOptions, TmpfsOptions, VolumeOptions};
+    let mut mount = Mount {
+        kind: spec.kind.name().to_owned(),
+        source: spec.source.clone(),
+        target: spec.target.clone(),
+        read_only: spec.read_only.then_some(true),
+        ..Mount::default()
+    };
+    match spec.kind {
+        Kind::Bind => {
+            let options = BindOptions {
+                propagation: filled(&spec.propagation),
+                non_recursive: spec.not_recursive.then_some(true),
+                read_only_non_recursive: spec.writable_below.then_some(true),
+                read_only_force_recursive: spec.read_only_below.then_some(true),
+                create_mountpoint: spec.create_source.then_some(true),
+                ..BindOptions::default()
+            };
+            mount.bind_options = filled(&options);
+        }
+        Kind::Volume => {
+            let driver = Driver { name: filled(&spec.volume_driver), options: filled(&spec.volume_options) };
+            mount.volume_options = filled(&VolumeOptions {
+                no_copy: spec.no_copy.then_some(true),
+                labels: filled(&spec.volume_labels),
+                driver_config: filled(&driver),
+                subpath: filled(&spec.volume_subpath),
+                ..VolumeOptions::default()
+            });
+        }
+        Kind::Image => {
+            let subpath = Some(spec.image_subpath.clone()).filter(|subpath| !subpath.is_empty());
+            mount.image_options = Some(ImageOptions { subpath, ..ImageOptions::default() });
+        }
+        Kind::Tmpfs => {
+            mount.tmpfs_options =
+                Some(TmpfsOptions { size_bytes: spec.tmpfs_size, mode: spec.tmpfs_mode, ..TmpfsOptions::default() });
+        }
+    }
+    mount
+}
+
+/// `None` for the default, which Docker's client does not send.
+fn filled<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
+    (*value != T::default()).then(|| value.clone())
+}
+
+/// The mount of a request, of a container or of a service.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+pub(crate) fn from_docker(asked: &Mount) -> Result<MountSpec> {
+    let kind: Kind = asked.kind.parse().map_err(Error::bad_argument)?;
+    refuse_all(&asked.other)?;
+    let bind = asked.bind_options.clone().unwrap_or_default();
+    let volume = asked.volume_options.clone().unwrap_or_default();
+    let image = asked.image_options.clone().unwrap_or_default();
+    let memory = asked.tmpfs_options.clone().unwrap_or_default();
+    for other in [&bind.other, &volume.other, &image.other, &memory.other] {
+        refuse_all(other)?;
+    }
+    for (options, other) in [
+        ("BindOptions", Kind::Bind),
+        ("VolumeOptions", Kind::Volume),
+        ("ImageOptions", Kind::Image),
+        ("TmpfsOptions", Kind::Tmpfs),
+    ] {
+        let asks = match other {
+            Kind::Bind => refuse(options, &asked.bind_options),
+            Kind::Volume => refuse(options, &asked.volume_options),
+            Kind::Image => refuse(options, &asked.image_options),
+            Kind::Tmpfs => refuse(options, &asked.tmpfs_options),
+        };
+        if other != kind && asks.is_err() {
+            let words =
+                format!("invalid mount config for type \"{}\": field {options} must not be specified", kind.name());
+            return Err(Error::bad_argument(words));
+        }
+    }
+    let driver = volume.driver_config.unwrap_or_default();
+    Ok(MountSpec {
+        relabel: String::new(),
+        kind,
+        source: asked.source.clone(),
+        target: asked.target.clone(),
+        read_only: asked.read_only.unwrap_or(false),
+        propagation: bind.propagation.unwrap_or_default(),
+        create_source: bind.create_mountpoint.unwrap_or(false),
+        not_recursive: bind.non_recursive.unwrap_or(false),
+        writable_below: bind.read_only_non_recursive.unwrap_or(false),
+        read_only_below: bind.read_only_force_recursive.unwrap_or(false),
+        no_copy: volume.no_copy.unwrap_or(false),
+        volume_labels: volume.labels.unwrap_or_default(),
+        volume_driver: driver.name.unwrap_or_default(),
+        volume_options: driver.options.unwrap_or_default(),
+        volume_subpath: volume.subpath.unwrap_or_default(),
+        image_subpath: image.subpath.unwrap_or_default(),
+        tmpfs_size: memory.size_bytes.filter(|bytes| *bytes > 0),
+        tmpfs_mode: memory.mode.filter(|mode| *mode > 0),
+        tmpfs_options: tmpfs_options(memory.options.as_deref().unwrap_or_default())?,
+    })
+}
+
+fn tmpfs_options(options: &[Vec<String>]) -> Result<String> {
+    if let Some(option) = options.iter().find(|option| !matches!(option.as_slice(), [_] | [_, _])) {
+        let words = format!("invalid TmpfsOptions.Options: {option:?} has to be a word, or a word and its value");
+        return Err(Error::bad_argument(words));
+    }
+    Ok(options.iter().map(|option| option.join("=")).collect::<Vec<_>>().join(","))
+}
+
+/// One of `Binds`, as `-v` has it: `[SOURCE:]TARGET[:OPTIONS]`.
+///
+/// # Errors
+/// Docker's words.
+pub fn bind(text: &str) -> Result<MountSpec, String> {
+    bind_from(text, str::to_owned)
+}
+
+/// As [`bind`], of a client whose own words for a path of the host `host_path` makes absolute.
+///
+/// # Errors
+/// Docker's words.
+pub fn bind_from(text: &str, host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
+    let parts: Vec<&str> = text.split(':').collect();
+    if parts.iter().any(|part| part.is_empty()) {
+        return Err(format!("invalid spec: {text}: empty section between colons"));
+    }
+    let (source, target, options) = match *parts.as_slice() {
+        [target] => ("", target, ""),
+        [source, target] if target.starts_with('/') => (source, target, ""),
+        [target, options] if target.starts_with('/') && options.split(',').all(is_option) => ("", target, options),
+        [source, target] => (source, target, ""),
+        [source, target, options] => (source, target, options),
+        _ => return Err(format!("invalid volume specification: '{text}'")),
+    };
+    let invalid = |reason: &str| format!("invalid volume specification: '{text}': {reason}");
+    if !target.starts_with('/') {
+        return Err(invalid(&format!("invalid mount path: '{target}' mount path must be absolute")));
+    }
+    if mount_point::target(target).is_none() {
+        return Err(invalid("invalid specification: destination can't be '/'"));
+    }
+    let source = host_path(source);
+    let kind = if source.starts_with('/') { Kind::Bind } else { Kind::Volume };
+    if kind == Kind::Volume && !source.is_empty() {
+        check_volume_name(&source).map_err(|error| error.to_string())?;
+    }
+    let mut spec = MountSpec {
+        kind,
+        source,
+        target: target.to_owned(),
+        create_source: kind == Kind::Bind,
+        ..MountSpec::default()
+    };
+    let count = |kind: &[&str]| options.split(',').filter(|option| kind.contains(option)).count();
+    if [count(&["ro", "rw"]), count(&["z", "Z"]), count(&PROPAGATIONS), count(&["nocopy"])]
+        .iter()
+        .any(|count| *count > 1)
+    {
+        return Err(invalid(&format!("invalid mode: {options}")));
+    }
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" => spec.read_only = true,
+            "rw" | "consistent" | "cached" | "delegated" => {}
+            "z" | "Z" => option.clone_into(&mut spec.relabel),
+            "nocopy" if kind == Kind::Volume => spec.no_copy = true,
+            propagation if PROPAGATIONS.contains(&propagation) && kind == Kind::Bind => {
+                spec.propagation = propagation.to_owned();
+            }
+            _ => return Err(invalid(&format!("invalid mode: {options}"))),
+        }
+    }
+    Ok(spec)
+}
+
+fn is_option(text: &str) -> bool {
+    matches!(text, "ro" | "rw" | "z" | "Z" | "nocopy") || PROPAGATIONS.contains(&text)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn read(body: &str) -> Result<Vec<RuntimeMount>> {
+        of_request(&serde_json::from_str(body).unwrap())
+    }
+
+    #[test]
+    fn a_file_system_in_memory_has_options_of_mount() {
+        let body = |options: &str| {
+            format!(
+                r#"{{"HostConfig":{{"Mounts":[{{"Type":"tmpfs","Target":"/t","TmpfsOptions":{{"Options":{options}}}}}]}}}}"#
+            )
+        };
+        let mounts = read(&body(r#"[["noexec"],["uid","7"]]"#)).unwrap();
+        let expected = skep_runtime::config::MountType::Tmpfs { options: "noexec,uid=7".to_owned() };
+        assert_eq!(mounts[0].kind, expected);
+        assert!(read(&body(r#"[["a","b","c"]]"#)).unwrap_err().to_string().contains("TmpfsOptions.Options"));
+    }
+
+    #[test]
+    fn reads_binds() {
+        let mount = bind("/host:/container:ro,rslave").unwrap();
+        assert_eq!((mount.kind, mount.read_only), (Kind::Bind, true));
+        assert!(mount.create_source);
+        let mount = bind("data:/var/lib:nocopy").unwrap();
+        assert_eq!((mount.kind, mount.no_copy), (Kind::Volume, true));
+        assert_eq!(bind("/anonymous").unwrap().source, "");
+        assert_eq!(bind("/anonymous:ro").unwrap().target, "/anonymous");
+        for (text, words) in [
+            (":::", "invalid spec: :::: empty section between colons"),
+            ("a:b", "mount path must be absolute"),
+            ("/a:/b:foo", "invalid mode: foo"),
+            ("a/b:/c", "includes invalid characters for a local volume name"),
+            ("/a:/b:ro:x", "invalid volume specification: '/a:/b:ro:x'"),
+            ("/a:/", "destination can't be '/'"),
+        ] {
+            let error = bind(text).unwrap_err();
+            assert!(error.contains(words), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn one_place_holds_one_mount() {
+        let error = read(r#"{"HostConfig":{"Binds":["v1:/t/"],"Tmpfs":{"/t":""}}}"#).unwrap_err();
+        assert_eq!(error.to_string(), "Duplicate mount point: /t");
+        let volumes = r#""Volumes":{"/x/":{},"/a":{},"/t":{},"/a/":{}}"#;
+        let all =
+            read(&format!(r#"{{{volumes},"HostConfig":{{"Binds":["v1:/x"],"Tmpfs":{{"/t":"size=1m"}}}}}}"#)).unwrap();
+        let targets: Vec<&str> = all.iter().map(|mount| mount.target.as_str()).collect();
+        assert_eq!(targets, ["/x", "/t", "/a"]);
+    }
+
+    #[test]
+    fn a_container_is_asked_for_again_by_what_is_shown_of_it() {
+        let body = r#"{"HostConfig":{
+            "Binds":["/h:/x:ro,Z,rslave","data:/d:nocopy","va:/v"],
+            "Mounts":[{"Type":"bind","Source":"/h","Target":"/y"},{"Type":"image","Source":"busybox","Target":"/i"},
+                {"Type":"volume","Source":"sub","Target":"/s","VolumeOptions":{"Subpath":"a"}}],
+            "Tmpfs":{"/t":"size=1m,ro","/u":""}}}"#;
+        let asked: CreateRequest = serde_json::from_str(body).unwrap();
+        let mounts = of_request(&asked).unwrap();
+        let host = shown(&mounts);
+        let before = asked.host_config.clone().unwrap();
+        assert_eq!((&host.binds, &host.tmpfs), (&before.binds, &before.tmpfs));
+        assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
+        assert_eq!(of_request(&CreateRequest { host_config: Some(host), ..asked }).unwrap(), mounts);
+        // `-v /a` is among the volumes, and what is only read in memory needs an option.
+        let mut given =
+            read(r#"{"Volumes":{"/a":{}},"HostConfig":{"Mounts":[{"Type":"tmpfs","Target":"/t"}]}}"#).unwrap();
+        given.iter_mut().for_each(|mount| mount.read_only = mount.target == "/t");
+        let host = shown(&given);
+        assert_eq!((host.binds, host.mounts), (Some(None), None));
+        assert_eq!(host.tmpfs.unwrap().get("/t").unwrap(), "ro");
+    }
+
+    #[test]
+    fn a_bind_of_old_is_shown_as_it_was_asked_for() {
+        let mut mounts = read(r#"{"HostConfig":{"Binds":["/h:/x:ro"]}}"#).unwrap();
+        let skep_runtime::config::MountType::Bind { writable_below, .. } = &mut mounts[0].kind else {
+            unreachable!("a directory of the host")
+        };
+        *writable_below = true;
+        let host = shown(&mounts);
+        assert_eq!((host.binds, host.mounts), (Some(Some(vec!["/h:/x:ro".to_owned()])), None));
+    }
+
+    #[test]
+    fn mounts_of_a_request_are_what_flags_ask_for() {
+        let spec = MountSpec {
+            source: "v1".to_owned(),
+            target: "/v".to_owned(),
+            read_only: true,
+            no_copy: true,
+            volume_driver: "local".to_owned(),
+            ..MountSpec::default()
+        };
+        assert_eq!(from_docker(&to_docker(&spec)).unwrap(), spec);
+        let spec = MountSpec {
+            kind: Kind::Image,
+            source: "busybox".to_owned(),
+            target: "/i".to_owned(),
+            image_subpath: "etc".to_owned(),
+            ..MountSpec::default()
+        };
+        assert_eq!(from_docker(&to_docker(&spec)).unwrap(), spec);
+        let bind = bind("/h:/x:rslave").unwrap();
+        assert_eq!(from_docker(&to_docker(&bind)).unwrap(), bind);
+        for writable_below in [true, false] {
+            let spec = MountSpec { read_only: true, writable_below, read_only_below: !writable_below, ..bind.clone() };
+            assert_eq!(from_docker(&to_docker(&spec)).unwrap(), spec);
+        }
+    }
+
+    #[test]
+    fn options_of_another_kind_are_refused() {
+        let body = r#"{"HostConfig":{"Mounts":[{"Type":"bind","Source":"/a","Target":"/b",
+            "TmpfsOptions":{"SizeBytes":1}}]}}"#;
+        assert!(read(body).unwrap_err().to_string().contains("field TmpfsOptions must not be specified"));
+        let body = r#"{"HostConfig":{"Mounts":[{"Type":"bind","Source":"/a","Target":"/b",
+            "BindOptions":{"NewInALaterRelease":true}}]}}"#;
+        assert_eq!(read(body).unwrap_err().to_string(), "NewInALaterRelease is not supported: true");
+    }
+
+    #[test]
+    fn a_task_has_nothing_but_mounts() {
+        let body = r#"{"HostConfig":{"Mounts":[{"Type":"volume","Source":"data","Target":"/d"},{"Type":"volume","Target":"/a"},
+            {"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":4096,"Mode":448}}]}}"#;
+        let mounts = read(body).unwrap();
+        let host = shown_of_task(&mounts);
+        let points = ["/a", "/of-the-image"].map(|target| MountPoint {
+            kind: mounts[1].kind.clone(),
+            target: target.to_owned(),
+            read_only: false,
+            anonymous: true,
+        });
+        assert_eq!(shown_as_volumes(&points, &host), ["/of-the-image"]);
+        assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
+        assert_eq!(of_request(&CreateRequest { host_config: Some(host), ..CreateRequest::default() }).unwrap(), mounts);
+    }
+}

@@ -1,0 +1,307 @@
+//! The networks of a container that is to be made: `NetworkMode` and `EndpointsConfig` of the request.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+use skep_runtime::config::{EndpointConfig, Link, NetworkMode};
+
+use crate::docker::create::{CreateRequest, EndpointSettings};
+use crate::docker::{Named, refuse_all};
+use crate::error::{Error, Result};
+
+/// The network that is docker's default.
+const DEFAULT: &str = "bridge";
+/// What the container's interface on a network is called.
+pub(crate) const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
+/// Kernel parameters of that interface, with commas between them.
+const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
+
+/// Which network the container has. Which of them are the swarm's is found out later, by `leases`.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+pub(crate) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<EndpointConfig>)> {
+    let mode = request.host_config.as_ref().map_or("", |host| host.network_mode.as_str());
+    let none = Named::default();
+    let asked = request.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()).unwrap_or(&none);
+    if request.config.network_disabled == Some(true) {
+        return Ok((NetworkMode::None, Vec::new()));
+    }
+    let links = request.host_config.as_ref().and_then(|host| host.links.clone().flatten()).unwrap_or_default();
+    let links = links.iter().map(|text| link(text)).collect::<Result<Vec<Link>>>()?;
+    if let Some(alone) = alone(mode) {
+        refuse_links(&alone, &links)?;
+        // Docker ignores the endpoints of a container that shares another's network.
+        if !matches!(alone, NetworkMode::Container(_)) && asked.names().any(|name| name != mode) {
+            return Err(Error::bad_argument(
+                "conflicting options: cannot attach both user-defined and non-user-defined network-modes",
+            ));
+        }
+        if asked.iter().any(|(_, settings)| settings.aliases.as_ref().is_some_and(|aliases| !aliases.is_empty())) {
+            return Err(aliases_refused());
+        }
+        return Ok((alone, Vec::new()));
+    }
+    // `inspect` shows this after the container was disconnected from its last network.
+    if asked.names().eq(["none"]) {
+        return Ok((NetworkMode::None, Vec::new()));
+    }
+    let mut endpoints = Vec::new();
+    let is_default = matches!(mode, "" | "default" | DEFAULT);
+    // As in Docker, the mode only names the network if no endpoints are listed.
+    if asked.is_empty() && !is_default {
+        endpoints.push(endpoint(mode, &EndpointSettings::default())?);
+    }
+    for (name, settings) in asked.iter() {
+        if alone(name).is_some() {
+            return Err(Error::bad_argument(
+                "conflicting options: cannot attach both user-defined and non-user-defined network-modes",
+            ));
+        }
+        endpoints.push(endpoint(name, settings)?);
+    }
+    // The one that is the mode has eth0.
+    endpoints.sort_by_key(|endpoint| endpoint.network != mode);
+    let mac = request.config.mac_address.as_ref().filter(|mac| !mac.is_empty());
+    if endpoints.is_empty() && (mac.is_some() || !links.is_empty()) {
+        endpoints.push(EndpointConfig { network: DEFAULT.to_owned(), ..EndpointConfig::default() });
+    }
+    if let Some(first) = endpoints.first_mut() {
+        first.mac = first.mac.take().or(mac.cloned());
+        // Docker's client says them twice.
+        first.links.extend(links.into_iter().filter(|link| !first.links.contains(link)).collect::<Vec<_>>());
+    }
+    Ok((NetworkMode::Endpoints, endpoints))
+}
+
+/// A mode that leaves no room for networks.
+fn alone(mode: &str) -> Option<NetworkMode> {
+    match mode {
+        "host" => Some(NetworkMode::Host),
+        "none" => Some(NetworkMode::None),
+        name => name.strip_prefix("container:").map(|other| NetworkMode::Container(other.to_owned())),
+    }
+}
+
+/// `CONTAINER[:ALIAS]`, or `/CONTAINER:/OWN/ALIAS` as `inspect` shows it.
+fn link(text: &str) -> Result<Link> {
+    let malformed = || Error::bad_argument(format!("bad format for links: {text}"));
+    let (container, alias) = match text.split(':').collect::<Vec<_>>().as_slice() {
+        [name] if !name.is_empty() => (*name, *name),
+        [name, alias] if !name.is_empty() && !alias.is_empty() => (*name, *alias),
+        _ => return Err(malformed()),
+    };
+    let alias = if alias.starts_with('/') { alias.rsplit('/').next().unwrap_or_default() } else { alias };
+    Ok(Link { container: container.trim_start_matches('/').to_owned(), alias: alias.to_owned() })
+}
+
+fn refuse_links(mode: &NetworkMode, links: &[Link]) -> Result<()> {
+    let name = match mode {
+        NetworkMode::Host => "host type networking",
+        NetworkMode::Container(_) => "container type network",
+        NetworkMode::None | NetworkMode::Endpoints => return Ok(()),
+    };
+    match links {
+        [] => Ok(()),
+        _ => Err(Error::bad_argument(format!(
+            "conflicting options: {name} can't be used with links. This would result in undefined behavior"
+        ))),
+    }
+}
+
+fn aliases_refused() -> Error {
+    Error::bad_argument("network-scoped alias is supported only for containers in user defined networks")
+}
+
+/// A network to join, as docker says it.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+pub(crate) fn endpoint(name: &str, settings: &EndpointSettings) -> Result<EndpointConfig> {
+    let network = if matches!(name, "" | "default") { DEFAULT } else { name };
+    refuse_all(&settings.other)?;
+    let (interface, sysctls) = interface_options(settings.driver_opts.clone().unwrap_or_default())?;
+    let addresses = settings.ipam_config.clone().unwrap_or_default();
+    let aliases = settings.aliases.clone().unwrap_or_default();
+    if network == DEFAULT && !aliases.is_empty() {
+        return Err(aliases_refused());
+    }
+    let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+    let (ipv4, ipv6) = (given(&addresses.ipv4_address), given(&addresses.ipv6_address));
+    if network == DEFAULT && (ipv4.is_some() || ipv6.is_some()) {
+        return Err(Error::bad_argument(
+            "invalid config for network bridge: user specified IP address is supported on user defined networks only",
+        ));
+    }
+    let invalid = |family: &str, text: &str| Error::bad_argument(format!("invalid {family} address: {text}"));
+    Ok(EndpointConfig {
+        network: network.to_owned(),
+        address: ipv4.map(|text| text.parse().map_err(|_| invalid("IPv4", &text))).transpose()?,
+        ipv6_address: ipv6.map(|text| text.parse().map_err(|_| invalid("IPv6", &text))).transpose()?,
+        link_local: addresses.link_local_ips.iter().flatten().map(|text| link_local(text)).collect::<Result<_>>()?,
+        interface,
+        sysctls,
+        mac: Some(settings.mac_address.clone()).filter(|mac| !mac.is_empty() && !is_generated_mac(settings)),
+        driver_options: settings.driver_opts.clone().unwrap_or_default(),
+        aliases,
+        links: settings.links.iter().flatten().map(|text| link(text)).collect::<Result<_>>()?,
+        gateway_priority: settings.gw_priority.unwrap_or(0),
+        ..EndpointConfig::default()
+    })
+}
+
+/// Whether the settings were copied from `inspect`, with a MAC address that was derived from the IP address. Kept, it would collide
+/// with the next container that gets that address.
+fn is_generated_mac(settings: &EndpointSettings) -> bool {
+    settings.ip_address.parse::<Ipv4Addr>().is_ok_and(|address| {
+        let [a, b, c, d] = address.octets();
+        settings.mac_address.eq_ignore_ascii_case(&format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}"))
+    })
+}
+
+/// What a container's interface on a network is to be called, and its kernel parameters.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`]. Other options are ignored, as Docker's drivers do.
+pub(crate) fn interface_options(
+    mut options: BTreeMap<String, String>,
+) -> Result<(Option<String>, BTreeMap<String, String>)> {
+    let interface = options.remove(INTERFACE_OPTION).filter(|name| !name.is_empty());
+    let sysctls = options.remove(SYSCTLS_OPTION).filter(|text| !text.is_empty());
+    Ok((interface, sysctls.as_deref().map_or_else(|| Ok(BTreeMap::new()), interface_sysctls)?))
+}
+
+/// Any other address could be another container's.
+fn link_local(text: &str) -> Result<IpAddr> {
+    match text.parse() {
+        Ok(IpAddr::V4(address)) if address.is_link_local() => Ok(address.into()),
+        Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Ok(address.into()),
+        _ => Err(Error::bad_argument(format!("invalid link-local IP address: {text}"))),
+    }
+}
+
+fn interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
+    let read = |setting: &str| {
+        let (name, value) = setting.split_once('=')?;
+        let parts: Vec<&str> = name.split('.').collect();
+        let is_known = matches!(parts[..], ["net", "ipv4" | "ipv6" | "mpls", _, "IFNAME" | "ifname", _]);
+        is_known.then(|| (name.replace(".ifname.", ".IFNAME."), value.to_owned()))
+    };
+    let refused = |setting: &str| {
+        Error::bad_argument(format!(
+            "unrecognised network interface sysctl '{setting}'; represent 'net.X.Y.ethN.Z=V' as 'net.X.Y.IFNAME.Z=V'"
+        ))
+    };
+    text.split(',').map(|setting| read(setting.trim()).ok_or_else(|| refused(setting))).collect()
+}
+
+/// The options that an endpoint was asked for with, as `inspect` shows them.
+pub(crate) fn driver_options(asked: &EndpointConfig) -> Option<BTreeMap<String, String>> {
+    if !asked.driver_options.is_empty() {
+        return Some(asked.driver_options.clone());
+    }
+    let sysctls: Vec<String> = asked.sysctls.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let options =
+        [(INTERFACE_OPTION, asked.interface.clone().unwrap_or_default()), (SYSCTLS_OPTION, sysctls.join(","))];
+    let given = options.into_iter().filter(|(_, value)| !value.is_empty());
+    let given: BTreeMap<String, String> = given.map(|(name, value)| (name.to_owned(), value)).collect();
+    (!given.is_empty()).then_some(given)
+}
+
+/// What is said about ports that nothing can be published of.
+pub(crate) fn mode_name(mode: &NetworkMode) -> &'static str {
+    match mode {
+        NetworkMode::Host => "host",
+        NetworkMode::None => "none",
+        NetworkMode::Container(_) => "container",
+        NetworkMode::Endpoints => DEFAULT,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn read(mode: &str, endpoints: &str) -> Result<(NetworkMode, Vec<String>)> {
+        let body = format!(
+            r#"{{"HostConfig":{{"NetworkMode":"{mode}"}},"NetworkingConfig":{{"EndpointsConfig":{endpoints}}}}}"#
+        );
+        let (mode, endpoints) = of_request(&serde_json::from_str(&body).unwrap())?;
+        Ok((mode, endpoints.into_iter().map(|endpoint| endpoint.network).collect()))
+    }
+
+    #[test]
+    fn the_mode_is_the_first_network() {
+        assert_eq!(read("default", "{}").unwrap(), (NetworkMode::Endpoints, vec![]));
+        assert_eq!(read("default", r#"{"default":{}}"#).unwrap().1, ["bridge"]);
+        assert_eq!(read("app", "{}").unwrap().1, ["app"]);
+        assert_eq!(read("app", r#"{"db":{},"app":{}}"#).unwrap().1, ["app", "db"]);
+        assert_eq!(read("default", r#"{"app":{}}"#).unwrap().1, ["app"]);
+        assert_eq!(read("container:x", "{}").unwrap().0, NetworkMode::Container("x".to_owned()));
+    }
+
+    #[test]
+    fn links_are_of_the_first_network() {
+        let read = |mode: &str| {
+            let endpoints = r#"{"EndpointsConfig":{"app":{"Links":["db"]}}}"#;
+            let networks = if mode == "app" { endpoints } else { "{}" };
+            let links = r#"["db","/redis:/web/cache"]"#;
+            let body =
+                format!(r#"{{"HostConfig":{{"NetworkMode":"{mode}","Links":{links}}},"NetworkingConfig":{networks}}}"#);
+            of_request(&serde_json::from_str(&body).unwrap())
+        };
+        let link = |container: &str, alias: &str| Link { container: container.to_owned(), alias: alias.to_owned() };
+        for (mode, network) in [("default", "bridge"), ("app", "app")] {
+            let (_, endpoints) = read(mode).unwrap();
+            assert_eq!(endpoints[0].network, network);
+            assert_eq!(endpoints[0].links, [link("db", "db"), link("redis", "cache")]);
+        }
+        let error = read("host").unwrap_err().to_string();
+        assert!(error.contains("host type networking can't be used with links"), "{error}");
+    }
+
+    #[test]
+    fn an_interface_has_a_name_settings_and_more_addresses() {
+        let settings = r#"{
+            "IPAMConfig": {"LinkLocalIPs": ["169.254.34.68", "fe80::3468"]},
+            "DriverOpts": {
+                "com.docker.network.endpoint.ifname": "lan0",
+                "com.docker.network.endpoint.sysctls": "net.ipv4.conf.IFNAME.forwarding=1,net.ipv6.conf.IFNAME.accept_ra=2"
+            }
+        }"#;
+        let settings: EndpointSettings = serde_json::from_str(settings).unwrap();
+        let read = endpoint("app", &settings).unwrap();
+        assert_eq!((read.interface.as_deref(), read.link_local.len()), (Some("lan0"), 2));
+        assert_eq!(read.sysctls["net.ipv4.conf.IFNAME.forwarding"], "1");
+        assert_eq!(driver_options(&read), settings.driver_opts);
+        assert_eq!(driver_options(&EndpointConfig::default()), None);
+    }
+
+    #[test]
+    fn refuses_in_dockers_words() {
+        for (mode, endpoints, words) in [
+            ("host", r#"{"app":{}}"#, "cannot attach both user-defined and non-user-defined network-modes"),
+            ("app", r#"{"app":{},"host":{}}"#, "cannot attach both user-defined and non-user-defined network-modes"),
+            ("default", r#"{"default":{"Aliases":["x"]}}"#, "only for containers in user defined networks"),
+            ("host", r#"{"host":{"Aliases":["x"]}}"#, "only for containers in user defined networks"),
+            ("bridge", r#"{"bridge":{"IPAMConfig":{"IPv4Address":"1.2.3.4"}}}"#, "on user defined networks only"),
+            ("app", r#"{"app":{"IPAMConfig":{"IPv6Address":"10.0.0.1"}}}"#, "invalid IPv6 address: 10.0.0.1"),
+            ("app", r#"{"app":{"Links":["x:y:z"]}}"#, "bad format for links: x:y:z"),
+            (
+                "app",
+                r#"{"app":{"DriverOpts":{"com.docker.network.endpoint.sysctls":"net.ipv4.conf.eth0.forwarding=1"}}}"#,
+                "unrecognised network interface sysctl 'net.ipv4.conf.eth0.forwarding=1'",
+            ),
+            (
+                "app",
+                r#"{"app":{"IPAMConfig":{"LinkLocalIPs":["10.0.0.1"]}}}"#,
+                "invalid link-local IP address: 10.0.0.1",
+            ),
+            ("app", r#"{"app":{"Bandwidth":5}}"#, "Bandwidth is not supported: 5"),
+        ] {
+            let error = read(mode, endpoints).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Docker's words for what the swarm knows as numbers, there and back. Used by the JSON and by the command line's tables.
+
+use crate::error::{Error, Result};
+use skep_cluster::api::{
+    Balance, DependencyCondition, EndpointMode, MountType, NodeAvailability, NodeRole, NodeState, Overlap,
+    PortProtocol, PublishMode, Reachability, RestartCondition, TaskState, UpdateFailureAction, UpdateOrder,
+    UpdateState,
+};
+
+/// How a port says that its clients appear to come from the node that they came in by.
+pub(crate) const MASQUERADE: &str = "masquerade";
+
+/// A value with a word.
+pub(crate) trait Word: Sized + Copy + 'static {
+    /// Every value with its word.
+    const ALL: &'static [(Self, &'static str)];
+
+    /// Its word; empty where docker writes none.
+    fn word(self) -> &'static str;
+
+    /// The value of a word.
+    fn of_word(word: &str) -> Option<Self> {
+        Self::ALL.iter().find(|(_, other)| *other == word).map(|(value, _)| *value)
+    }
+}
+
+macro_rules! words {
+    ($($kind:ident { $($value:ident => $word:literal,)+ })+) => {$(
+        impl Word for $kind {
+            const ALL: &'static [(Self, &'static str)] = &[$((Self::$value, $word)),+];
+
+            fn word(self) -> &'static str {
+                match self {
+                    $(Self::$value => $word,)+
+                }
+            }
+        }
+    )+};
+}
+
+words! {
+    TaskState {
+        New => "new",
+        Pending => "pending",
+        Assigned => "assigned",
+        Accepted => "accepted",
+        Preparing => "preparing",
+        Ready => "ready",
+        Starting => "starting",
+        Running => "running",
+        Complete => "complete",
+        Shutdown => "shutdown",
+        Failed => "failed",
+        Missed => "missed",
+        Rejected => "rejected",
+        Remove => "remove",
+        Orphaned => "orphaned",
+    }
+    UpdateState {
+        Unknown => "",
+        Updating => "updating",
+        Paused => "paused",
+        Completed => "completed",
+        RollbackStarted => "rollback_started",
+        RollbackPaused => "rollback_paused",
+        RollbackCompleted => "rollback_completed",
+        Canary => "canary",
+    }
+    UpdateFailureAction {
+        Pause => "pause",
+        Continue => "continue",
+        Rollback => "rollback",
+    }
+    UpdateOrder {
+        StopFirst => "stop-first",
+        StartFirst => "start-first",
+    }
+    RestartCondition {
+        Any => "any",
+        OnFailure => "on-failure",
+        None => "none",
+    }
+    Overlap {
+        Allow => "allow",
+        Forbid => "forbid",
+        Replace => "replace",
+    }
+    DependencyCondition {
+        Started => "started",
+        Healthy => "healthy",
+        Completed => "completed",
+    }
+    EndpointMode {
+        Vip => "vip",
+        Dnsrr => "dnsrr",
+    }
+    Balance {
+        RoundRobin => "round-robin",
+        LeastConnections => "least-connections",
+        Source => "source",
+    }
+    PortProtocol {
+        Tcp => "tcp",
+        Udp => "udp",
+        Sctp => "sctp",
+    }
+    PublishMode {
+        Ingress => "ingress",
+        Host => "host",
+    }
+    MountType {
+        Bind => "bind",
+        Volume => "volume",
+        Tmpfs => "tmpfs",
+        Image => "image",
+    }
+    NodeRole {
+        Manager => "manager",
+        Worker => "worker",
+    }
+    NodeAvailability {
+        Active => "active",
+        Pause => "pause",
+        Drain => "drain",
+    }
+    NodeState {
+        Unknown => "unknown",
+        Down => "down",
+        Ready => "ready",
+        Disconnected => "disconnected",
+    }
+    Reachability {
+        Unknown => "unknown",
+        Unreachable => "unreachable",
+        Reachable => "reachable",
+    }
+}
+
+/// `active`, `pause` or `drain`.
+///
+/// # Errors
+/// [`ErrorKind::BadArgument`].
+pub(crate) fn availability(text: &str) -> Result<NodeAvailability> {
+    NodeAvailability::of_word(&text.to_ascii_lowercase()).ok_or_else(|| {
+        Error::bad_argument(format!("invalid availability {text:?}, only active, pause, and drain are supported"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_word_leads_back() {
+        for (state, word) in TaskState::ALL {
+            assert_eq!(TaskState::of_word(word), Some(*state));
+            assert_eq!(state.word(), *word);
+        }
+        assert_eq!(PublishMode::of_word("nowhere"), None);
+    }
+}

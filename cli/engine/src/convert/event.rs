@@ -1,0 +1,239 @@
+//! What the managers tell of the swarm, as docker's events: of objects what docker tells, of tasks what docker tells of
+//! containers.
+
+use std::collections::BTreeMap;
+
+use skep_cluster::api::object_facts::Object;
+use skep_cluster::api::{ContainerHealth, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent, TaskFacts};
+use skep_cluster::model::{BlobKind, TaskState};
+
+use crate::convert::enum_names::Word;
+use crate::docker::event::{Actor, Message};
+
+/// The events that a change of an object makes.
+pub(crate) fn messages(event: &SwarmEvent) -> Vec<Message> {
+    let object = |facts: &Option<ObjectFacts>| facts.as_ref().and_then(|facts| facts.object.clone());
+    let (before, now) = (object(&event.before), object(&event.now));
+    let name = event.now.as_ref().or(event.before.as_ref()).map_or("", |facts| &facts.name);
+    let action = match (&event.before, &event.now) {
+        (None, _) => "create",
+        (Some(_), None) => "remove",
+        (Some(_), Some(_)) => "update",
+    };
+    let mut said = BTreeMap::from([("name".to_owned(), name.to_owned())]);
+    if let Some(after_ns) = event.converged_after_ns {
+        let tenths = after_ns / 100_000_000;
+        said.insert("seconds".to_owned(), format!("{}.{}", tenths / 10, tenths % 10));
+        return vec![message(event, "service", "converge", &event.id, said)];
+    }
+    let kind = match (&before, now.as_ref().or(before.as_ref())) {
+        (before, Some(Object::Task(task))) => return of_task(event, name, before.as_ref(), task),
+        (Some(Object::Service(before)), Some(Object::Service(now))) => {
+            service_changes(&mut said, before, now);
+            "service"
+        }
+        (Some(Object::Node(before)), Some(Object::Node(now))) => {
+            node_changes(&mut said, before, now);
+            "node"
+        }
+        (_, Some(Object::Service(_))) => "service",
+        (_, Some(Object::Node(_))) => "node",
+        (_, Some(Object::Network(_))) => "network",
+        (_, Some(Object::Blob(kind))) if *kind == i32::from(BlobKind::Config) => "config",
+        (_, Some(Object::Blob(_))) => "secret",
+        (_, None) => return Vec::new(),
+    };
+    vec![message(event, kind, action, &event.id, said)]
+}
+
+fn message(event: &SwarmEvent, kind: &str, action: &str, id: &str, attributes: BTreeMap<String, String>) -> Message {
+    Message {
+        kind: kind.to_owned(),
+        action: action.to_owned(),
+        actor: Actor { id: id.to_owned(), attributes },
+        scope: "swarm".to_owned(),
+        time: event.time_ns / 1_000_000_000,
+        time_nano: event.time_ns,
+        ..Message::default()
+    }
+}
+
+/// `NAME.old` and `NAME.new`, where they differ.
+fn change(said: &mut BTreeMap<String, String>, name: &str, before: &str, now: &str) {
+    for (which, value) in [("old", before), ("new", now)] {
+        if before != now && !value.is_empty() {
+            said.insert(format!("{name}.{which}"), value.to_owned());
+        }
+    }
+}
+
+fn service_changes(said: &mut BTreeMap<String, String>, before: &ServiceFacts, now: &ServiceFacts) {
+    let number = |replicas: Option<u64>| replicas.map(|replicas| replicas.to_string()).unwrap_or_default();
+    change(said, "image", &before.image, &now.image);
+    change(said, "replicas", &number(before.replicas), &number(now.replicas));
+    change(said, "updatestate", before.update_state().word(), now.update_state().word());
+}
+
+fn node_changes(said: &mut BTreeMap<String, String>, before: &NodeFacts, now: &NodeFacts) {
+    change(said, "availability", before.availability().word(), now.availability().word());
+    change(said, "role", before.role().word(), now.role().word());
+    change(said, "state", before.state().word(), now.state().word());
+}
+
+/// Whether the container of a task runs, or did.
+fn has_started(task: &TaskFacts) -> bool {
+    match task.state() {
+        TaskState::Starting => task.container.is_some(),
+        state => state == TaskState::Running,
+    }
+}
+
+/// A state in which a container runs, or has run, is told as what happened to the container; any other as the task's.
+fn of_task(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &TaskFacts) -> Vec<Message> {
+    let ran = matches!(before, Some(Object::Task(before)) if has_started(before));
+    let container = now.container.clone().unwrap_or_default();
+    let mut said = BTreeMap::new();
+    for (key, value) in [
+        ("name", name),
+        ("image", &now.image),
+        ("service", &now.service_name),
+        ("node", &now.node_name),
+        ("task", &event.id),
+        ("error", &now.err),
+    ] {
+        if !value.is_empty() {
+            said.insert(key.to_owned(), value.to_owned());
+        }
+    }
+    let id = if container.container_id.is_empty() { &event.id } else { &container.container_id };
+    let of_container = |action: &str| message(event, "container", action, id, said.clone());
+    let health = match container.health() {
+        ContainerHealth::Unknown => None,
+        ContainerHealth::Healthy => Some(of_container("health_status: healthy")),
+        ContainerHealth::Unhealthy => Some(of_container("health_status: unhealthy")),
+    };
+    match (ran, now.state()) {
+        (false, _) if has_started(now) => vec![of_container("start")],
+        (true, TaskState::Starting | TaskState::Running) => health.into_iter().collect(),
+        (true, TaskState::Complete | TaskState::Shutdown | TaskState::Failed) => {
+            let mut died = of_container("die");
+            died.actor.attributes.insert("exitCode".to_owned(), container.exit_code.to_string());
+            let oom = container.oom_killed.then(|| of_container("oom"));
+            let unhealthy = health.filter(|_| container.health() == ContainerHealth::Unhealthy);
+            unhealthy.into_iter().chain(oom).chain([died]).collect()
+        }
+        (_, state) => vec![message(event, "task", state.word(), &event.id, said)],
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use skep_cluster::api::{ContainerStatus, NetworkFacts, NodeAvailability, NodeState, UpdateState};
+
+    use super::*;
+
+    fn facts(name: &str, object: Object) -> Option<ObjectFacts> {
+        Some(ObjectFacts { name: name.to_owned(), object: Some(object) })
+    }
+
+    /// Type, action, id, and what is said beside the name.
+    fn said(before: Option<ObjectFacts>, now: Option<ObjectFacts>) -> Vec<String> {
+        let event = SwarmEvent {
+            id: "o1".to_owned(),
+            time_ns: 1_700_000_000_000_000_007,
+            before,
+            now,
+            ..SwarmEvent::default()
+        };
+        let line = |message: Message| {
+            assert_eq!((message.time, message.time_nano, &*message.scope), (1_700_000_000, event.time_ns, "swarm"));
+            let Actor { id, attributes } = message.actor;
+            let more: Vec<String> = attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            format!("{} {} {id} {}", message.kind, message.action, more.join(" "))
+        };
+        messages(&event).into_iter().map(line).collect()
+    }
+
+    #[test]
+    fn changes_of_objects_are_told_as_docker_does() {
+        let service = |image: &str, replicas, state: UpdateState| {
+            let facts = ServiceFacts { image: image.to_owned(), replicas, update_state: state.into() };
+            Object::Service(facts)
+        };
+        let (one, two) =
+            (service("a:1", Some(1), UpdateState::Unknown), service("a:2", Some(3), UpdateState::Updating));
+        assert_eq!(said(None, facts("web", one.clone())), ["service create o1 name=web"]);
+        assert_eq!(said(facts("web", one.clone()), None), ["service remove o1 name=web"]);
+        assert_eq!(said(facts("web", one.clone()), facts("web", one.clone())), ["service update o1 name=web"]);
+        assert_eq!(
+            said(facts("web", one), facts("web", two)),
+            ["service update o1 image.new=a:2 image.old=a:1 name=web replicas.new=3 replicas.old=1 \
+              updatestate.new=updating"]
+        );
+        let node = |availability: NodeAvailability, state: NodeState| {
+            Object::Node(NodeFacts { availability: availability.into(), state: state.into(), ..NodeFacts::default() })
+        };
+        let (ready, down) =
+            (node(NodeAvailability::Active, NodeState::Ready), node(NodeAvailability::Drain, NodeState::Down));
+        assert_eq!(
+            said(facts("n1", ready), facts("n1", down)),
+            ["node update o1 availability.new=drain availability.old=active name=n1 state.new=down state.old=ready"]
+        );
+        assert_eq!(said(None, facts("app", Object::Network(NetworkFacts {}))), ["network create o1 name=app"]);
+        assert_eq!(said(facts("key", Object::Blob(0)), None), ["secret remove o1 name=key"]);
+        assert_eq!(said(None, facts("conf", Object::Blob(1))), ["config create o1 name=conf"]);
+    }
+
+    #[test]
+    fn a_service_that_has_got_there_is_told_with_its_seconds() {
+        let now = facts("web", Object::Service(ServiceFacts::default()));
+        let converged_after_ns = Some(12_345_000_000);
+        let event = SwarmEvent { before: now.clone(), now, converged_after_ns, ..SwarmEvent::default() };
+        let told = messages(&event);
+        assert_eq!((told.len(), &*told[0].kind, &*told[0].action), (1, "service", "converge"));
+        assert_eq!(told[0].actor.attributes["seconds"], "12.3");
+    }
+
+    #[test]
+    fn tasks_are_told_as_their_containers() {
+        let task = |state: TaskState, container: Option<ContainerStatus>| {
+            facts("web.1.o1", Object::Task(TaskFacts { state: state.into(), container, ..TaskFacts::default() }))
+        };
+        let container = |exit_code: i32, oom_killed: bool, health: ContainerHealth| {
+            let container_id = "c0".to_owned();
+            Some(ContainerStatus { container_id, exit_code, oom_killed, health: health.into(), pid: 0 })
+        };
+        let up = container(0, false, ContainerHealth::Unknown);
+        let healthy = container(0, false, ContainerHealth::Healthy);
+        let killed = container(137, true, ContainerHealth::Unknown);
+        let sick = container(143, false, ContainerHealth::Unhealthy);
+        let name = "name=web.1.o1 task=o1";
+        let running = || task(TaskState::Running, up.clone());
+        assert_eq!(said(None, task(TaskState::New, None)), [format!("task new o1 {name}")]);
+        assert_eq!(
+            said(task(TaskState::Starting, None), running()),
+            [format!("container start c0 {name}")],
+            "without a health check"
+        );
+        let waits = task(TaskState::Starting, up.clone());
+        assert_eq!(said(task(TaskState::Starting, None), waits.clone()), [format!("container start c0 {name}")]);
+        assert_eq!(
+            said(waits, task(TaskState::Running, healthy)),
+            [format!("container health_status: healthy c0 {name}")]
+        );
+        assert_eq!(
+            said(running(), task(TaskState::Failed, killed)),
+            [format!("container oom c0 {name}"), format!("container die c0 exitCode=137 {name}")]
+        );
+        assert_eq!(
+            said(running(), task(TaskState::Failed, sick)),
+            [format!("container health_status: unhealthy c0 {name}"), format!("container die c0 exitCode=143 {name}")]
+        );
+        assert_eq!(
+            said(task(TaskState::Preparing, None), task(TaskState::Rejected, None)),
+            [format!("task rejected o1 {name}")]
+        );
+        assert_eq!(said(running(), task(TaskState::Orphaned, up.clone())), [format!("task orphaned o1 {name}")]);
+    }
+}

@@ -1,0 +1,123 @@
+//! Generic resources, what a node has beside processors and memory: docker's list and the swarm's counts and names.
+
+use std::collections::BTreeMap;
+
+use skep_cluster::api::{ResourceUnits, Resources};
+
+use crate::docker::service::{DiscreteResource, GenericResource, NamedResource};
+use crate::error::{Error, Result};
+
+/// As docker lists them, unit by unit where units have names; `None` without any.
+pub(crate) fn shown(resources: &Resources) -> Option<Vec<GenericResource>> {
+    let unit = |kind: &String, name: &String| GenericResource {
+        named_resource_spec: Some(NamedResource { kind: Some(kind.clone()), value: Some(name.clone()) }),
+        ..GenericResource::default()
+    };
+    let counted = |(kind, count): (&String, &i64)| GenericResource {
+        discrete_resource_spec: Some(DiscreteResource { kind: Some(kind.clone()), value: Some(*count) }),
+        ..GenericResource::default()
+    };
+    let named = resources.named.iter().flat_map(|(kind, units)| units.names.iter().map(move |name| unit(kind, name)));
+    let all: Vec<_> = named.chain(resources.generic.iter().map(counted)).collect();
+    (!all.is_empty()).then_some(all)
+}
+
+/// What a service reserves, by kind.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`] for a unit by its name: the scheduler chooses among them.
+pub(crate) fn reserved(given: &[GenericResource]) -> Result<BTreeMap<String, i64>> {
+    let Resources { generic, named, .. } = advertised(given)?;
+    match named.first_key_value() {
+        Some((kind, units)) => Err(Error::bad_argument(format!(
+            "invalid generic-resource request {kind}={}, Named Generic Resources is not supported for service create or \
+             update",
+            units.names.join(",")
+        ))),
+        None => Ok(generic),
+    }
+}
+
+/// What a node has.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`] for a kind without a name, one that is both counted and named, and a unit or a count
+/// that comes twice.
+pub(crate) fn advertised(given: &[GenericResource]) -> Result<Resources> {
+    let mut resources = Resources::default();
+    for GenericResource { named_resource_spec, discrete_resource_spec } in given {
+        if let Some(NamedResource { kind, value }) = named_resource_spec {
+            let (kind, name) = (kind_of(kind.as_deref())?, value.clone().unwrap_or_default());
+            let ResourceUnits { names } = resources.named.entry(kind.clone()).or_default();
+            if name.is_empty() || names.contains(&name) {
+                return Err(Error::bad_argument(format!(
+                    "invalid generic resource {kind}={name}: each has a name of its own"
+                )));
+            }
+            names.push(name);
+        }
+        if let Some(DiscreteResource { kind, value }) = discrete_resource_spec {
+            let (kind, count) = (kind_of(kind.as_deref())?, value.unwrap_or_default());
+            if count < 1 || resources.generic.insert(kind.clone(), count).is_some() {
+                return Err(Error::bad_argument(format!(
+                    "invalid generic resource {kind}={count}: it has to be one number, and at least 1"
+                )));
+            }
+        }
+    }
+    match resources.generic.keys().find(|kind| resources.named.contains_key(*kind)) {
+        Some(kind) => {
+            Err(Error::bad_argument(format!("invalid generic resource {kind}: mixed discrete and named resources")))
+        }
+        None => Ok(resources),
+    }
+}
+
+/// A kind becomes part of a variable's name.
+pub(crate) fn kind_of(kind: Option<&str>) -> Result<String> {
+    let kind = kind.unwrap_or_default();
+    let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    match !kind.is_empty() && kind.chars().all(is_word) {
+        true => Ok(kind.to_owned()),
+        false => Err(Error::bad_argument(format!(
+            "invalid generic resource {kind:?}: its kind may have letters, digits and -_."
+        ))),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn named(kind: &str, name: &str) -> GenericResource {
+        let unit = NamedResource { kind: Some(kind.to_owned()), value: Some(name.to_owned()) };
+        GenericResource { named_resource_spec: Some(unit), ..GenericResource::default() }
+    }
+
+    fn counted(kind: &str, count: i64) -> GenericResource {
+        let units = DiscreteResource { kind: Some(kind.to_owned()), value: Some(count) };
+        GenericResource { discrete_resource_spec: Some(units), ..GenericResource::default() }
+    }
+
+    #[test]
+    fn what_is_advertised_is_shown() {
+        let given = vec![named("GPU", "a"), named("GPU", "b"), counted("SSD", 2)];
+        assert_eq!(shown(&advertised(&given).unwrap()), Some(given));
+        assert_eq!(shown(&Resources::default()), None);
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_refused() {
+        for (given, words) in [
+            (vec![named("GPU", "a"), named("GPU", "a")], "a name of its own"),
+            (vec![named("GPU", "a"), counted("GPU", 1)], "mixed"),
+            (vec![counted("SSD", 0)], "at least 1"),
+            (vec![counted("a b", 1)], "its kind may have"),
+        ] {
+            assert!(advertised(&given).unwrap_err().to_string().contains(words), "{words}");
+        }
+        assert!(reserved(&[named("GPU", "a")]).unwrap_err().to_string().contains("not supported"));
+        assert_eq!(reserved(&[counted("GPU", 2)]).unwrap()["GPU"], 2);
+    }
+}

@@ -1,0 +1,18 @@
+//! Conversions between Docker's JSON, the swarm's protobuf types and the runtime's configuration, with their validation.
+
+pub(crate) mod ca;
+pub(crate) mod container;
+pub(crate) mod enum_names;
+pub(crate) mod event;
+pub(crate) mod generic_resources;
+pub(crate) mod network;
+pub(crate) mod privileges;
+pub(crate) mod request_form;
+pub(crate) mod service_from_docker;
+pub(crate) mod service_to_docker;
+pub(crate) mod task_to_container;
+pub(crate) mod template;
+pub(crate) mod validate_task;
+
+/// What tasks are, in docker's word: it has plugins, too.
+pub(crate) const RUNTIME: &str = "container";

@@ -1,0 +1,171 @@
+//! What the programs of tasks may do. The swarm keeps it as options, as `--security-opt` has them; docker has words of its own
+//! for most of them, which its clients write back, and none for the rest.
+
+use std::collections::BTreeMap;
+
+use crate::ErrorKind;
+use crate::convert::container::config::security_option;
+use crate::docker::blob::Data;
+use crate::docker::privileges::{AppArmor, Privileges, Seccomp, SelinuxContext};
+use crate::docker::{refuse, refuse_all};
+use crate::error::{Error, Result};
+
+/// The options that say what is asked for, in either way.
+///
+/// # Errors
+/// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what is another system's.
+pub(crate) fn options(given: &[String], privileges: Option<&Privileges>) -> Result<Vec<String>> {
+    let mut options = given.iter().map(|option| security_option(option)).collect::<Result<Vec<_>>>()?;
+    let Some(Privileges { credential_spec, selinux_context, seccomp, apparmor, no_new_privileges, other }) = privileges
+    else {
+        return Ok(settled(options));
+    };
+    refuse_all(other)?;
+    refuse("CredentialSpec", credential_spec).map_err(|_| {
+        let words = "CredentialSpec is not supported: it is for containers of Windows";
+        Error::new(ErrorKind::NotSupported, words)
+    })?;
+    options.extend(selinux_context.iter().flat_map(labels));
+    options.extend(seccomp.as_ref().map(calls).transpose()?.flatten());
+    match apparmor.as_ref().map_or("", |apparmor| &apparmor.mode) {
+        "" | "default" => {}
+        "disabled" => options.push("apparmor=unconfined".to_owned()),
+        mode => return Err(invalid("AppArmor", mode, "default and disabled")),
+    }
+    if *no_new_privileges == Some(true) {
+        options.push("no-new-privileges".to_owned());
+    }
+    Ok(settled(options))
+}
+
+fn invalid(what: &str, mode: &str, known: &str) -> Error {
+    Error::bad_argument(format!("invalid {what} mode {mode:?}, only {known} are supported"))
+}
+
+fn labels(context: &SelinuxContext) -> Vec<String> {
+    if context.disable {
+        return vec!["label=disable".to_owned()];
+    }
+    let parts = [("user", &context.user), ("role", &context.role), ("type", &context.kind), ("level", &context.level)];
+    let given = parts.into_iter().filter(|(_, value)| !value.is_empty());
+    given.map(|(part, value)| format!("label={part}:{value}")).collect()
+}
+
+fn calls(seccomp: &Seccomp) -> Result<Option<String>> {
+    match (seccomp.mode.as_str(), seccomp.profile.as_ref().filter(|Data(profile)| !profile.is_empty())) {
+        ("" | "default", None) => Ok(None),
+        ("unconfined", None) => Ok(Some("seccomp=unconfined".to_owned())),
+        ("custom", Some(Data(profile))) => {
+            security_option(&format!("seccomp={}", String::from_utf8_lossy(profile))).map(Some)
+        }
+        ("custom", None) => Err(Error::bad_argument("the Seccomp mode custom takes a profile")),
+        ("" | "default" | "unconfined", Some(_)) => {
+            Err(Error::bad_argument("a Seccomp profile is for the mode custom only"))
+        }
+        (mode, _) => Err(invalid("Seccomp", mode, "default, unconfined and custom")),
+    }
+}
+
+/// In one order and in the same words, whoever asks for them. Of two about the same, the last counts.
+pub(crate) fn settled(options: Vec<String>) -> Vec<String> {
+    let about = |option: &str| {
+        let end = if option.starts_with("label=") { ':' } else { '=' };
+        option.split_once(end).map_or(option, |(about, _)| about).to_owned()
+    };
+    let same = |option: String| match option.as_str() {
+        "no-new-privileges=true" => "no-new-privileges".to_owned(),
+        _ => option,
+    };
+    let options = options.into_iter().map(|option| (about(&option), same(option)));
+    options.collect::<BTreeMap<_, _>>().into_values().collect()
+}
+
+/// What docker has words for, and the options that it has none for.
+pub(crate) fn told(options: &[String]) -> (Option<Privileges>, Vec<String>) {
+    let mut told = Privileges::default();
+    let others = options.iter().filter(|option| !tell(&mut told, option)).cloned().collect();
+    ((told != Privileges::default()).then_some(told), others)
+}
+
+fn tell(told: &mut Privileges, option: &str) -> bool {
+    let seccomp = |mode: &str, profile| Some(Seccomp { mode: mode.to_owned(), profile });
+    match option.split_once('=').unwrap_or((option, "")) {
+        ("no-new-privileges", "") => told.no_new_privileges = Some(true),
+        ("apparmor", "unconfined") => told.apparmor = Some(AppArmor { mode: "disabled".to_owned() }),
+        ("seccomp", "unconfined") => told.seccomp = seccomp("unconfined", None),
+        ("seccomp", profile) if profile != "builtin" => told.seccomp = seccomp("custom", Some(Data(profile.into()))),
+        ("label", label) => return tell_label(&mut told.selinux_context, label),
+        _ => return false,
+    }
+    true
+}
+
+fn tell_label(context: &mut Option<SelinuxContext>, label: &str) -> bool {
+    let (part, value) = label.split_once(':').unwrap_or((label, ""));
+    let told = context.clone().unwrap_or_default();
+    let value = value.to_owned();
+    *context = Some(match part {
+        "disable" => SelinuxContext { disable: true, ..told },
+        "user" => SelinuxContext { user: value, ..told },
+        "role" => SelinuxContext { role: value, ..told },
+        "type" => SelinuxContext { kind: value, ..told },
+        "level" => SelinuxContext { level: value, ..told },
+        _ => return false,
+    });
+    true
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read(privileges: Value) -> Result<Vec<String>> {
+        options(&[], Some(&serde_json::from_value(privileges).unwrap()))
+    }
+
+    #[test]
+    fn what_docker_says_is_kept_as_options_and_told_again() {
+        let asked = json!({
+            "SELinuxContext": {"Disable": false, "User": "", "Role": "", "Type": "svirt_lxc_net_t", "Level": "s0:c1,c2"},
+            "Seccomp": {"Mode": "custom", "Profile": "e30="}, "AppArmor": {"Mode": "disabled"}, "NoNewPrivileges": true,
+        });
+        let options = read(asked.clone()).unwrap();
+        let expected =
+            ["apparmor=unconfined", "label=level:s0:c1,c2", "label=type:svirt_lxc_net_t", "no-new-privileges"];
+        assert_eq!((&options[..4], &options[4..]), (&expected.map(str::to_owned)[..], &["seccomp={}".to_owned()][..]));
+        let (told, others) = told(&options);
+        assert_eq!((serde_json::to_value(told).unwrap(), others), (asked, Vec::new()));
+        let usual = json!({"CredentialSpec": null, "Seccomp": {"Mode": "default"}, "NoNewPrivileges": false});
+        assert_eq!(read(usual).unwrap(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn what_docker_has_no_word_for_stays_an_option() {
+        let given = ["systempaths=unconfined", "seccomp=builtin", "label:disable", "no-new-privileges:true"];
+        let options = options(&given.map(str::to_owned), None).unwrap();
+        let (told, others) = told(&options);
+        assert_eq!(others, ["seccomp=builtin", "systempaths=unconfined"]);
+        assert_eq!(super::options(&others, told.as_ref()).unwrap(), options);
+    }
+
+    #[test]
+    fn what_cannot_be_is_refused_by_name() {
+        for (privileges, words) in [
+            (
+                json!({"CredentialSpec": {"File": "x"}}),
+                "CredentialSpec is not supported: it is for containers of Windows",
+            ),
+            (json!({"Landlock": {"Mode": "x"}}), "Landlock is not supported"),
+            (json!({"Seccomp": {"Mode": "custom"}}), "takes a profile"),
+            (json!({"Seccomp": {"Mode": "custom", "Profile": "ew=="}}), "Decoding seccomp profile failed"),
+            (json!({"Seccomp": {"Mode": "strict"}}), "invalid Seccomp mode \"strict\""),
+            (json!({"AppArmor": {"Mode": "strict"}}), "invalid AppArmor mode \"strict\""),
+        ] {
+            let error = read(privileges).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Records how an API client wrote a service spec, so that `inspect` returns the spec as it was written.
+//!
+//! The swarm stores a normalised spec, in which an omitted part and its default are the same. Terraform and Ansible compare `inspect`
+//! with their request and would see a change. Each recorded difference applies only while that part still has the value it had, so
+//! a later edit by another client is never hidden.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use skep_cluster::api;
+use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS};
+
+use crate::convert::service_to_docker;
+use crate::docker::service::{EndpointSpec, Preference, RestartPolicy, ServiceSpec};
+
+/// A part that Docker shows only if the request had it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Part {
+    Init,
+    DnsConfig,
+    StopGracePeriod,
+    Limits,
+    Reservations,
+    Resources,
+    Placement,
+    UpdateMonitor,
+    RollbackMonitor,
+    EndpointSpec,
+}
+
+/// In this order, a parent is checked after its children have been removed.
+const PARTS: [Part; 10] = [
+    Part::Init,
+    Part::DnsConfig,
+    Part::StopGracePeriod,
+    Part::Limits,
+    Part::Reservations,
+    Part::Resources,
+    Part::Placement,
+    Part::UpdateMonitor,
+    Part::RollbackMonitor,
+    Part::EndpointSpec,
+];
+
+impl Part {
+    /// Whether `spec` lacks this part. With `remove`, the part is first removed if it has its default value.
+    fn is_absent(self, spec: &mut ServiceSpec, remove: bool) -> bool {
+        fn check<T: PartialEq>(field: Option<&mut Option<T>>, default: &T, remove: bool) -> bool {
+            field.is_none_or(|field| {
+                field.take_if(|value| remove && value == default);
+                field.is_none()
+            })
+        }
+        fn empty<T: PartialEq + Default>(field: Option<&mut Option<T>>, remove: bool) -> bool {
+            check(field, &T::default(), remove)
+        }
+        let task = &mut spec.task_template;
+        let container = task.container_spec.as_mut();
+        match self {
+            Self::Init => empty(container.map(|it| &mut it.init), remove),
+            Self::DnsConfig => empty(container.map(|it| &mut it.dns_config), remove),
+            Self::StopGracePeriod => check(container.map(|it| &mut it.stop_grace_period), &GRACE_DEFAULT_NS, remove),
+            Self::Limits => empty(task.resources.as_mut().map(|it| &mut it.limits), remove),
+            Self::Reservations => empty(task.resources.as_mut().map(|it| &mut it.reservations), remove),
+            Self::Resources => empty(Some(&mut task.resources), remove),
+            Self::Placement => empty(Some(&mut task.placement), remove),
+            Self::UpdateMonitor => {
+                check(spec.update_config.as_mut().map(|it| &mut it.monitor), &MONITOR_DEFAULT_NS, remove)
+            }
+            Self::RollbackMonitor => {
+                check(spec.rollback_config.as_mut().map(|it| &mut it.monitor), &MONITOR_DEFAULT_NS, remove)
+            }
+            Self::EndpointSpec => {
+                let default = EndpointSpec { mode: Some("vip".to_owned()), ..EndpointSpec::default() };
+                check(Some(&mut spec.endpoint_spec), &default, remove)
+            }
+        }
+    }
+}
+
+/// A value as the swarm stores it, and as it was requested.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Rewritten<T> {
+    stored: Option<T>,
+    requested: Option<T>,
+}
+
+impl<T: Clone + PartialEq> Rewritten<T> {
+    fn if_different(stored: Option<T>, requested: Option<T>) -> Option<Self> {
+        (stored != requested).then_some(Self { stored, requested })
+    }
+
+    fn restore(self, field: &mut Option<T>) {
+        if *field == self.stored {
+            *field = self.requested;
+        }
+    }
+}
+
+/// What is stored in `ServiceSpec.request_form`.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct RequestForm {
+    omitted: BTreeSet<Part>,
+    /// A policy that only repeats defaults is stored as none, and a window of 0 as no window.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restart_policy: Option<Rewritten<RestartPolicy>>,
+    /// Preferences without effect are not stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    preferences: Option<Rewritten<Vec<Preference>>>,
+}
+
+impl RequestForm {
+    fn new(requested: &ServiceSpec, stored: &ServiceSpec) -> Self {
+        let (mut written, mut shown) = (requested.clone(), stored.clone());
+        let is_omitted = |part: &Part| part.is_absent(&mut written, false) && !part.is_absent(&mut shown, false);
+        let omitted = PARTS.into_iter().filter(is_omitted).collect();
+        let stored_policy = stored.task_template.restart_policy.clone();
+        let policy = requested.task_template.restart_policy.as_ref().map(|policy| {
+            let base = stored_policy.clone().unwrap_or_else(self::restart_policy);
+            RestartPolicy { window: policy.window, ..base }
+        });
+        let preferences = |spec: &ServiceSpec| {
+            spec.task_template.placement.as_ref()?.preferences.clone().filter(|all| !all.is_empty())
+        };
+        // Docker's clients send an affinity back as an empty preference.
+        let is_complete = |all: &Vec<Preference>| !all.contains(&Preference::default());
+        Self {
+            omitted,
+            restart_policy: policy.and_then(|policy| Rewritten::if_different(stored_policy, Some(policy))),
+            preferences: preferences(requested)
+                .filter(is_complete)
+                .and_then(|all| Rewritten::if_different(preferences(stored), Some(all))),
+        }
+    }
+
+    fn apply(self, spec: &mut ServiceSpec) {
+        let task = &mut spec.task_template;
+        if let Some(policy) = self.restart_policy {
+            policy.restore(&mut task.restart_policy);
+        }
+        if let (Some(preferences), Some(placement)) = (self.preferences, &mut task.placement) {
+            preferences.restore(&mut placement.preferences);
+        }
+        for part in self.omitted {
+            part.is_absent(spec, true);
+        }
+    }
+}
+
+pub(crate) fn encode(requested: &ServiceSpec, spec: &api::ServiceSpec) -> String {
+    let form = RequestForm::new(requested, &service_to_docker::spec(Some(spec)));
+    if form == RequestForm::default() { String::new() } else { serde_json::to_string(&form).unwrap_or_default() }
+}
+
+/// The spec as its client wrote it; the normalised one if nothing was recorded.
+pub(crate) fn as_requested(spec: Option<&api::ServiceSpec>) -> ServiceSpec {
+    let mut shown = service_to_docker::spec(spec);
+    if let Some(form) = spec.and_then(|spec| serde_json::from_str::<RequestForm>(&spec.request_form).ok()) {
+        form.apply(&mut shown);
+    }
+    shown
+}
+
+/// The restart policy of a service that has none, without its delay.
+pub(crate) fn restart_policy() -> RestartPolicy {
+    RestartPolicy { condition: Some("any".to_owned()), max_attempts: Some(0), ..RestartPolicy::default() }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::convert::service_from_docker;
+
+    #[test]
+    fn a_later_edit_shows_a_part_that_was_omitted() {
+        let requested: ServiceSpec =
+            serde_json::from_value(json!({"TaskTemplate": {"ContainerSpec": {"Image": "a"}}})).unwrap();
+        let mut spec = service_from_docker::spec(&requested).unwrap();
+        spec.request_form = encode(&requested, &spec);
+        assert_eq!(as_requested(Some(&spec)).task_template.resources, None);
+
+        spec.task.get_or_insert_default().resources.get_or_insert_default().limit_pids = 5;
+        let resources = as_requested(Some(&spec)).task_template.resources.unwrap();
+        assert_eq!((resources.limits.unwrap().pids, resources.reservations), (Some(5), None));
+    }
+}

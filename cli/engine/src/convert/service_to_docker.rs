@@ -1,0 +1,534 @@
+//! Services and tasks of the swarm as docker's JSON. The way back is in [`super::service_from_docker`].
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, json};
+use skep_cluster::api::{
+    Affinity, BlobKind, BlobReference, ContainerSpec, Dependency, Device, EndpointSpec, Hook, JobRun, KeptPort, Mount,
+    Network, PortConfig, Resources, RestartPolicy, Service, ServiceCounts, ServiceSpec, Task, TaskSpec, TaskState,
+    UpdateConfig, UpdateState, service_spec,
+};
+use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS, Task as ModelTask};
+
+use super::enum_names::{MASQUERADE, Word};
+use super::{generic_resources, privileges};
+use crate::convert::RUNTIME;
+use crate::convert::request_form::as_requested;
+use crate::docker::create::{DeviceMapping, HealthConfig};
+use crate::docker::mount::{self as docker_mount, Driver};
+use crate::docker::{Empty, service as docker, task as docker_task};
+use crate::time::{rfc3339, timestamp};
+
+/// Go's `omitempty`: what is empty is not written.
+trait UnlessEmpty: Sized {
+    fn unless_empty(self) -> Option<Self>;
+}
+
+macro_rules! unless_empty {
+    ($($kind:ty: $is_empty:expr),+ $(,)?) => {$(
+        impl UnlessEmpty for $kind {
+            fn unless_empty(self) -> Option<Self> {
+                let is_empty: fn(&Self) -> bool = $is_empty;
+                (!is_empty(&self)).then_some(self)
+            }
+        }
+    )+};
+}
+
+unless_empty! {
+    String: String::is_empty,
+    BTreeMap<String, String>: BTreeMap::is_empty,
+    bool: |flag| !flag,
+    i64: |number| *number == 0,
+    u64: |number| *number == 0,
+    u32: |number| *number == 0,
+}
+
+impl<T> UnlessEmpty for Vec<T> {
+    fn unless_empty(self) -> Option<Self> {
+        (!self.is_empty()).then_some(self)
+    }
+}
+
+/// What differs from the empty value of its type.
+fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
+    (value != T::default()).then_some(value)
+}
+
+fn time(nanoseconds: i64) -> String {
+    rfc3339(timestamp(nanoseconds))
+}
+
+/// A service; with the counts of its tasks where they were asked for.
+pub(crate) fn service(service: &Service, counts: Option<ServiceCounts>) -> docker::Service {
+    let meta = service.meta.unwrap_or_default();
+    let status = service.update_status.as_ref().filter(|status| status.state() != UpdateState::Unknown);
+    let spec = as_requested(service.spec.as_ref());
+    let mut endpoint = endpoint(service);
+    if spec.endpoint_spec.is_none() && endpoint.virtual_ips.is_none() {
+        endpoint.spec = docker::EndpointSpec::default();
+    }
+    docker::Service {
+        id: service.id.clone(),
+        version: docker::Version { index: meta.version },
+        created_at: time(meta.created_at_ns),
+        updated_at: time(meta.updated_at_ns),
+        spec,
+        previous_spec: service.previous_spec.as_ref().map(|previous| as_requested(Some(previous))),
+        endpoint,
+        update_status: status.map(|status| docker::UpdateStatus {
+            state: Some(status.state().word().to_owned()),
+            started_at: Some(time(status.started_at_ns)),
+            completed_at: (status.completed_at_ns != 0).then(|| time(status.completed_at_ns)),
+            message: Some(status.message.clone()),
+        }),
+        service_status: counts.map(|counts| docker::ServiceStatus {
+            running_tasks: counts.running,
+            desired_tasks: counts.desired,
+            completed_tasks: counts.completed,
+        }),
+        job_status: service.job_status.map(|status| docker::JobStatus {
+            job_iteration: docker::Version { index: status.iteration },
+            last_execution: (status.last_execution_ns != 0).then(|| time(status.last_execution_ns)),
+            next_execution: (status.next_execution_ns != 0).then(|| time(status.next_execution_ns)),
+            runs: None,
+        }),
+        autoscale_status: service.autoscale.map(|status| docker::AutoscaleStatus {
+            replicas: status.replicas,
+            changed_at: (status.changed_at_ns != 0).then(|| time(status.changed_at_ns)),
+            cpu_percent: status.cpu_percent,
+            memory_percent: status.memory_percent,
+        }),
+        allocation_error: service.allocation_error.clone().unless_empty(),
+    }
+}
+
+/// A run of a job that the clock starts.
+pub(crate) fn run(run: &JobRun) -> docker::JobRun {
+    docker::JobRun {
+        iteration: run.iteration,
+        state: run.state().word().to_owned(),
+        started_at: time(run.started_ns),
+        ended_at: (run.ended_ns != 0).then(|| time(run.ended_ns)),
+        err: run.err.clone().unless_empty(),
+    }
+}
+
+/// What is asked of a service.
+pub(crate) fn spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec {
+    let spec = spec.cloned().unwrap_or_default();
+    let annotations = spec.annotations.unwrap_or_default();
+    let mode = match spec.mode {
+        Some(service_spec::Mode::Global(_)) => docker::Mode { global: Some(Empty {}), ..docker::Mode::default() },
+        Some(service_spec::Mode::Replicated(mode)) => docker::Mode {
+            replicated: Some(docker::Replicated { replicas: Some(mode.replicas) }),
+            ..docker::Mode::default()
+        },
+        Some(service_spec::Mode::ReplicatedJob(job)) => docker::Mode {
+            replicated_job: Some(docker::ReplicatedJob {
+                max_concurrent: Some(job.max_concurrent),
+                total_completions: Some(job.total_completions),
+            }),
+            ..docker::Mode::default()
+        },
+        Some(service_spec::Mode::GlobalJob(_)) => {
+            docker::Mode { global_job: Some(Empty {}), ..docker::Mode::default() }
+        }
+        None => docker::Mode::default(),
+    };
+    let endpoint = spec.endpoint.unwrap_or_default();
+    docker::ServiceSpec {
+        name: Some(annotations.name),
+        labels: Some(annotations.labels),
+        task_template: task_spec(&spec.task.unwrap_or_default()),
+        mode,
+        update_config: spec.update.as_ref().map(update_config),
+        rollback_config: spec.rollback.as_ref().map(update_config),
+        networks: None,
+        endpoint_spec: Some(docker::EndpointSpec {
+            mode: Some(endpoint.mode().word().to_owned()),
+            balance: balance(&endpoint),
+            idle_timeout: endpoint.idle_timeout_ns.unless_empty(),
+            ports: ports(&endpoint.ports).unless_empty(),
+        }),
+        schedule: spec.schedule.as_ref().map(|schedule| docker::Schedule {
+            cron: Some(schedule.cron.clone()),
+            time_zone: schedule.time_zone.clone().unless_empty(),
+            overlap: Some(schedule.overlap().word().to_owned()),
+            history: schedule.history,
+        }),
+        autoscale: spec.autoscale.map(|limits| docker::Autoscale {
+            min_replicas: Some(limits.min_replicas),
+            max_replicas: Some(limits.max_replicas),
+            cpu_percent: limits.cpu_percent.unless_empty(),
+            memory_percent: limits.memory_percent.unless_empty(),
+        }),
+        rebalance: spec.rebalance.then_some(true),
+        rebalance_parallelism: spec.rebalance_parallelism.unless_empty(),
+        volume_affinity: spec.volume_affinity.then_some(true),
+        after: spec.after.iter().map(dependency).collect::<Vec<_>>().unless_empty(),
+        other: Map::new(),
+    }
+}
+
+fn dependency(before: &Dependency) -> docker::Dependency {
+    docker::Dependency { service: before.service.clone(), condition: Some(before.condition().word().to_owned()) }
+}
+
+fn task_spec(task: &TaskSpec) -> docker::TaskSpec {
+    let requirements = task.resources.clone().unwrap_or_default();
+    let mut limits = amounts(requirements.limits.as_ref());
+    limits.pids = requirements.limit_pids.unless_empty();
+    let networks: Vec<docker::NetworkAttachmentConfig> = task
+        .networks
+        .iter()
+        .map(|network| docker::NetworkAttachmentConfig {
+            target: Some(network.target.clone()),
+            aliases: network.aliases.clone().unless_empty(),
+            driver_opts: network.driver_opts.clone().unless_empty(),
+            virtual_address: network.virtual_address.clone().unless_empty(),
+        })
+        .collect();
+    docker::TaskSpec {
+        container_spec: Some(container(&task.container.clone().unwrap_or_default())),
+        resources: Some(docker::ResourceRequirements {
+            limits: Some(limits),
+            reservations: Some(amounts(requirements.reservations.as_ref())),
+            swap_bytes: requirements.swap_bytes,
+            memory_swappiness: requirements.memory_swappiness,
+        }),
+        restart_policy: task.restart.as_ref().and_then(restart_policy),
+        placement: Some(placement(task)),
+        networks: networks.unless_empty(),
+        log_driver: task
+            .log_driver
+            .as_ref()
+            .map(|driver| Driver { name: Some(driver.name.clone()), options: Some(driver.options.clone()) }),
+        force_update: task.force_update,
+        single: task.single.then_some(true),
+        stop_drain: task.stop_drain_ns,
+        runtime: Some(RUNTIME.to_owned()),
+        ..docker::TaskSpec::default()
+    }
+}
+
+/// What was asked for; every service has a limit for the delay, if nobody names another.
+fn restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPolicy> {
+    let delay_max_ns = policy.delay_max_ns.filter(|delay| *delay != RESTART_DELAY_MAX_DEFAULT_NS);
+    let asked = RestartPolicy { delay_max_ns, ..*policy };
+    (asked != RestartPolicy::default()).then(|| docker::RestartPolicy {
+        condition: Some(asked.condition().word().to_owned()),
+        delay: asked.delay_ns,
+        max_attempts: Some(asked.max_attempts),
+        window: asked.window_ns.unless_empty(),
+        max_delay: asked.delay_max_ns,
+    })
+}
+
+fn placement(task: &TaskSpec) -> docker::Placement {
+    let placement = task.placement.clone().unwrap_or_default();
+    let spread = |descriptor: &String| docker::Preference {
+        spread: Some(docker::Spread { spread_descriptor: descriptor.clone() }),
+        affinity: None,
+    };
+    let affinity = |affinity: &Affinity| docker::Preference {
+        spread: None,
+        affinity: Some(docker::Affinity { service: affinity.service.clone(), weight: affinity.weight }),
+    };
+    let preferences = placement.spread.iter().map(spread).chain(placement.affinities.iter().map(affinity));
+    let platform = |platform: &skep_cluster::api::Platform| docker::Platform {
+        architecture: Some(platform.architecture.clone()),
+        os: Some(platform.os.clone()),
+    };
+    docker::Placement {
+        preferences: preferences.collect::<Vec<_>>().unless_empty(),
+        max_replicas: placement.max_replicas_per_node.unless_empty(),
+        platforms: placement.platforms.iter().map(platform).collect::<Vec<_>>().unless_empty(),
+        constraints: placement.constraints.unless_empty(),
+    }
+}
+
+fn amounts(resources: Option<&Resources>) -> docker::Amounts {
+    let resources = resources.cloned().unwrap_or_default();
+    docker::Amounts {
+        nano_cpus: resources.nano_cpus.unless_empty(),
+        memory_bytes: resources.memory_bytes.unless_empty(),
+        generic_resources: generic_resources::shown(&resources),
+        ..docker::Amounts::default()
+    }
+}
+
+fn container(spec: &ContainerSpec) -> docker::ContainerSpec {
+    let ulimits = spec.ulimits.iter().map(|limit| docker::Ulimit {
+        name: Some(limit.name.clone()),
+        hard: Some(limit.hard),
+        soft: Some(limit.soft),
+    });
+    let (privileges, security_opt) = privileges::told(&spec.security_opt);
+    docker::ContainerSpec {
+        image: Some(spec.image.clone()),
+        labels: spec.labels.clone().unless_empty(),
+        command: spec.command.clone().unless_empty(),
+        args: spec.args.clone().unless_empty(),
+        hostname: spec.hostname.clone().unless_empty(),
+        env: spec.env.clone().unless_empty(),
+        dir: spec.dir.clone().unless_empty(),
+        user: spec.user.clone().unless_empty(),
+        groups: spec.groups.clone().unless_empty(),
+        init: Some(spec.init),
+        stop_signal: spec.stop_signal.clone().unless_empty(),
+        tty: spec.tty.unless_empty(),
+        open_stdin: spec.open_stdin.unless_empty(),
+        read_only: spec.read_only.unless_empty(),
+        mounts: spec.mounts.iter().map(mount).collect::<Vec<_>>().unless_empty(),
+        stop_grace_period: Some(spec.stop_grace_period_ns.unwrap_or(GRACE_DEFAULT_NS)),
+        healthcheck: spec.health_check.as_ref().map(|check| HealthConfig {
+            test: check.test.clone().unless_empty(),
+            interval: check.interval_ns.unless_empty(),
+            timeout: check.timeout_ns.unless_empty(),
+            start_period: check.start_period_ns.unless_empty(),
+            start_interval: check.start_interval_ns.unless_empty(),
+            retries: i64::from(check.retries).unless_empty(),
+        }),
+        hosts: spec.hosts.clone().unless_empty(),
+        dns_config: Some(docker::DnsConfig {
+            nameservers: spec.dns_nameservers.clone().unless_empty(),
+            search: spec.dns_search.clone().unless_empty(),
+            options: spec.dns_options.clone().unless_empty(),
+        }),
+        secrets: files(BlobKind::Secret, &spec.secrets).unless_empty(),
+        configs: files(BlobKind::Config, &spec.configs).unless_empty(),
+        isolation: Some("default".to_owned()),
+        sysctls: spec.sysctls.clone().unless_empty(),
+        capability_add: spec.cap_add.clone().unless_empty(),
+        capability_drop: spec.cap_drop.clone().unless_empty(),
+        ulimits: ulimits.collect::<Vec<_>>().unless_empty(),
+        oom_score_adj: spec.oom_score_adj.unless_empty(),
+        privileged: spec.privileged.unless_empty(),
+        devices: spec.devices.iter().map(device).collect::<Vec<_>>().unless_empty(),
+        pid_mode: spec.pid_mode.clone().unless_empty(),
+        ipc_mode: spec.ipc_mode.clone().unless_empty(),
+        userns_mode: spec.userns_mode.clone().unless_empty(),
+        shm_size: spec.shm_size_bytes.unless_empty(),
+        post_start: hooks(&spec.post_start).unless_empty(),
+        pre_stop: hooks(&spec.pre_stop).unless_empty(),
+        privileges,
+        security_opt: security_opt.unless_empty(),
+        ..docker::ContainerSpec::default()
+    }
+}
+
+fn hooks(hooks: &[Hook]) -> Vec<docker::Hook> {
+    let hook = |hook: &Hook| docker::Hook {
+        cmd: hook.command.clone(),
+        env: hook.env.clone(),
+        user: hook.user.clone(),
+        working_dir: hook.dir.clone(),
+        privileged: hook.privileged,
+    };
+    hooks.iter().map(hook).collect()
+}
+
+fn files(kind: BlobKind, references: &[BlobReference]) -> Vec<docker::FileReference> {
+    let one = |reference: &BlobReference| {
+        let (id, name) = (Some(reference.blob_id.clone()), Some(reference.name.clone()));
+        let base = docker::FileReference {
+            file: Some(docker::FileTarget {
+                name: Some(reference.target.clone()),
+                uid: Some(reference.uid.to_string()),
+                gid: Some(reference.gid.to_string()),
+                mode: Some(reference.mode),
+            }),
+            content_version: reference.version.unless_empty(),
+            on_change: reference.on_change.clone().unless_empty(),
+            ..docker::FileReference::default()
+        };
+        match kind {
+            BlobKind::Secret | BlobKind::Login => docker::FileReference { secret_id: id, secret_name: name, ..base },
+            BlobKind::Config => docker::FileReference { config_id: id, config_name: name, ..base },
+        }
+    };
+    references.iter().map(one).collect()
+}
+
+fn device(device: &Device) -> DeviceMapping {
+    DeviceMapping {
+        path_on_host: device.source.clone(),
+        path_in_container: device.target.clone(),
+        cgroup_permissions: device.permissions.clone(),
+    }
+}
+
+fn mount(mount: &Mount) -> docker_mount::Mount {
+    docker_mount::Mount {
+        kind: mount.r#type().word().to_owned(),
+        source: mount.source.clone(),
+        target: mount.target.clone(),
+        read_only: mount.read_only.unless_empty(),
+        bind_options: unless_default(docker_mount::BindOptions {
+            propagation: mount.bind_propagation.clone().unless_empty(),
+            create_mountpoint: mount.bind_create_source.unless_empty(),
+            ..docker_mount::BindOptions::default()
+        }),
+        volume_options: unless_default(docker_mount::VolumeOptions {
+            no_copy: mount.volume_no_copy.unless_empty(),
+            labels: mount.volume_labels.clone().unless_empty(),
+            subpath: mount.volume_subpath.clone().unless_empty(),
+            driver_config: unless_default(docker_mount::Driver {
+                name: mount.volume_driver.clone().unless_empty(),
+                options: mount.volume_driver_options.clone().unless_empty(),
+            }),
+            ..docker_mount::VolumeOptions::default()
+        }),
+        image_options: unless_default(docker_mount::ImageOptions {
+            subpath: mount.image_subpath.clone().unless_empty(),
+            ..docker_mount::ImageOptions::default()
+        }),
+        tmpfs_options: unless_default(docker_mount::TmpfsOptions {
+            size_bytes: mount.tmpfs_size_bytes.unless_empty(),
+            mode: mount.tmpfs_mode.unless_empty(),
+            ..docker_mount::TmpfsOptions::default()
+        }),
+        ..docker_mount::Mount::default()
+    }
+}
+
+pub(crate) fn update_config(config: &UpdateConfig) -> docker::UpdateConfig {
+    docker::UpdateConfig {
+        parallelism: Some(config.parallelism),
+        delay: config.delay_ns.unless_empty(),
+        failure_action: Some(config.failure_action().word().to_owned()),
+        monitor: Some(config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS)),
+        max_failure_ratio: docker::Ratio::try_from(config.max_failure_ratio).ok(),
+        order: Some(config.order().word().to_owned()),
+        progress_deadline: config.progress_deadline_ns.unless_empty(),
+        canary: config.canary.unless_empty(),
+        max_unavailable: config.max_unavailable,
+    }
+}
+
+fn ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
+    let one = |port: &PortConfig| docker::PortConfig {
+        name: port.name.clone().unless_empty(),
+        protocol: Some(port.protocol().word().to_owned()),
+        target_port: Some(port.target_port),
+        published_port: port.published_port.unless_empty(),
+        publish_mode: Some(port.publish_mode().word().to_owned()),
+        host_ip: port.host_ip.clone().unless_empty(),
+        source: port.masquerade.then(|| MASQUERADE.to_owned()),
+    };
+    ports.iter().map(one).collect()
+}
+
+/// Docker's way has no word.
+fn balance(endpoint: &EndpointSpec) -> Option<String> {
+    unless_default(endpoint.balance()).map(|balance| balance.word().to_owned())
+}
+
+fn endpoint(service: &Service) -> docker::Endpoint {
+    let endpoint = service.endpoint.clone().unwrap_or_default();
+    let wanted = service.spec.as_ref().and_then(|spec| spec.endpoint.clone()).unwrap_or_default();
+    let address = |vip: &skep_cluster::api::VirtualIp| docker::VirtualIp {
+        network_id: Some(vip.network_id.clone()),
+        addr: Some(vip.address.clone()),
+    };
+    docker::Endpoint {
+        spec: docker::EndpointSpec {
+            mode: Some(wanted.mode().word().to_owned()),
+            balance: balance(&wanted),
+            idle_timeout: wanted.idle_timeout_ns.unless_empty(),
+            ports: ports(&wanted.ports).unless_empty(),
+        },
+        ports: ports(&endpoint.ports).unless_empty(),
+        virtual_ips: endpoint.virtual_ips.iter().map(address).collect::<Vec<_>>().unless_empty(),
+        kept_ports: None,
+    }
+}
+
+/// A port that a node leaves to a program of its own.
+pub(crate) fn kept_port(kept: &KeptPort) -> docker::KeptPort {
+    let port = kept.port.unwrap_or_default();
+    docker::KeptPort {
+        node_id: kept.node_id.clone(),
+        hostname: kept.hostname.clone(),
+        protocol: port.protocol().word().to_owned(),
+        published_port: port.port,
+    }
+}
+
+/// A network as its tasks tell of it: in other words than a list of networks does.
+pub(crate) fn attached_network(network: &Network) -> Map<String, Value> {
+    let meta = network.meta.unwrap_or_default();
+    let shown = super::network::listed(network);
+    let pools = shown.ipam.config.unwrap_or_default();
+    let driver = json!({ "Name": shown.ipam.driver });
+    let mut spec = json!({
+        "Name": shown.name,
+        "Labels": shown.labels,
+        "DriverConfiguration": { "Name": shown.driver },
+        "IPAMOptions": { "Driver": driver },
+        "Scope": shown.scope,
+    });
+    for (name, is_so) in [("Internal", shown.internal), ("Attachable", shown.attachable), ("Ingress", shown.ingress)] {
+        if is_so {
+            spec[name] = true.into();
+        }
+    }
+    let fields = [
+        ("ID", json!(shown.id)),
+        ("Version", json!({ "Index": meta.version })),
+        ("CreatedAt", json!(time(meta.created_at_ns))),
+        ("UpdatedAt", json!(time(meta.updated_at_ns))),
+        ("Spec", spec),
+        ("DriverState", json!({ "Name": shown.driver, "Options": shown.options })),
+        ("IPAMOptions", json!({ "Driver": driver, "Configs": pools })),
+    ];
+    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// A task.
+pub(crate) fn task(task: &Task) -> docker_task::Task {
+    let meta = task.meta.unwrap_or_default();
+    let status = task.status.clone().unwrap_or_default();
+    // What is wanted of a job's task is its end.
+    let desired = match task.desired_state() {
+        TaskState::Running if task.job_iteration.is_some() => TaskState::Complete,
+        desired => desired,
+    };
+    let bound = status.port_status.clone().unwrap_or_default();
+    let attachment = |network: &skep_cluster::api::NetworkAttachment| docker_task::NetworkAttachment {
+        network: Map::from_iter([("ID".to_owned(), json!(network.network_id))]),
+        // Prometheus finds no task at all if one has an address that is none.
+        addresses: network.address.clone().unless_empty().map(|address| vec![address]),
+    };
+    docker_task::Task {
+        id: task.id.clone(),
+        version: docker::Version { index: meta.version },
+        created_at: time(meta.created_at_ns),
+        updated_at: time(meta.updated_at_ns),
+        labels: Some(BTreeMap::new()),
+        spec: task_spec(&task.spec.clone().unwrap_or_default()),
+        service_id: Some(task.service_id.clone()),
+        slot: task.slot.unless_empty(),
+        node_id: task.node_id.clone().unless_empty(),
+        status: docker_task::TaskStatus {
+            timestamp: time(status.timestamp_ns),
+            state: Some(status.state().word().to_owned()),
+            message: status.message.clone().unless_empty(),
+            err: status.err.clone().unless_empty(),
+            container_status: status.container.as_ref().map(|container| docker_task::ContainerStatus {
+                container_id: container.container_id.clone(),
+                pid: container.pid,
+                exit_code: container.exit_code,
+            }),
+            port_status: docker_task::PortStatus { ports: ports(&bound.ports).unless_empty() },
+            next_start: ModelTask::from(task.clone()).crash_loop_until_ns().map(time),
+            waits_for: task.waits_for.clone().unless_empty().or_else(|| task.waits_out.clone().unless_empty()),
+        },
+        generic_resources: task.assigned_resources.as_ref().and_then(generic_resources::shown),
+        desired_state: Some(desired.word().to_owned()),
+        networks_attachments: task.networks.iter().map(attachment).collect::<Vec<_>>().unless_empty(),
+        job_iteration: task.job_iteration.map(|index| docker::Version { index }),
+        ..docker_task::Task::default()
+    }
+}

@@ -1,0 +1,190 @@
+//! The templates in a service's environment, host name and mounts, and in its secrets and configs: `{{.Node.Hostname}}`
+//! and its kin.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use serde_json::Value;
+use skep_cluster::executor::ExecutorError;
+use skep_cluster::model::{AssignedBlob, BlobKind, BlobReference, Task, blob_references};
+
+use crate::template::{self, Compiled, Lookup};
+
+/// What the templates of one task may make together: each is bounded, but there can be thousands.
+const MADE_BYTES_MAX: usize = 64 << 20;
+
+/// What the templates of one task can name, and how many bytes they have made.
+pub(crate) struct Facts {
+    named: Value,
+    made: AtomicUsize,
+}
+
+impl Facts {
+    /// Of a task on the node with this host name.
+    pub(crate) fn new(task: &Task, hostname: &str) -> Self {
+        Self { named: task.template_facts(hostname, std::env::consts::ARCH), made: AtomicUsize::new(0) }
+    }
+
+    fn render(&self, template: &Compiled) -> Result<String, String> {
+        if self.made.load(Ordering::Relaxed) > MADE_BYTES_MAX {
+            return Err(format!("the task's templates make more than {MADE_BYTES_MAX} bytes together"));
+        }
+        let text = template.render(&self.named)?;
+        self.made.fetch_add(text.len(), Ordering::Relaxed);
+        Ok(text)
+    }
+
+    /// The text with its templates expanded.
+    pub(crate) fn expand(&self, text: &str) -> Result<String, ExecutorError> {
+        if !text.contains("{{") {
+            return Ok(text.to_owned());
+        }
+        let expanded = template::compile_verbatim(text).and_then(|template| self.render(&template));
+        expanded.map_err(|error| ExecutorError::Fatal(format!("cannot expand {text:?}: {error}")))
+    }
+
+    /// What the files of a task's secrets and configs hold, in the order of [`blob_references`], or why a template cannot be
+    /// expanded. **No error shows what a secret holds**, nor what was made of one.
+    pub(crate) fn contents(&self, task: &Task, blobs: &[Arc<AssignedBlob>]) -> Vec<Result<Vec<u8>, ExecutorError>> {
+        blobs
+            .iter()
+            .map(|blob| if blob.is_template { self.filled(task, blob, blobs) } else { Ok(blob.data.to_vec()) })
+            .collect()
+    }
+
+    fn filled(&self, task: &Task, blob: &AssignedBlob, all: &[Arc<AssignedBlob>]) -> Result<Vec<u8>, ExecutorError> {
+        let is_open = blob.kind() == BlobKind::Config;
+        let failed = |words: Option<&str>| {
+            let words = words.filter(|_| is_open).map(|words| format!(": {words}")).unwrap_or_default();
+            ExecutorError::Fatal(format!("{} {} cannot be expanded{words}", blob.kind(), blob.name))
+        };
+        let text = std::str::from_utf8(&blob.data).map_err(|_| failed(Some("it is not text")))?;
+        let missing = Arc::new(OnceLock::<(&str, String)>::new());
+        let lookup = |name: &'static str, known: Vec<(String, String)>| {
+            let missing = Arc::clone(&missing);
+            let find = move |wanted: &str| match known.iter().find(|(key, _)| key == wanted) {
+                Some((_, value)) => Ok(value.clone()),
+                // As docker has it.
+                None if name == "env" => Ok(String::new()),
+                None => {
+                    missing.set((name, wanted.to_owned())).ok();
+                    Err("not found".to_owned())
+                }
+            };
+            (name, Box::new(find) as Lookup)
+        };
+        let [secret, config, env] = LOOKUPS;
+        let lookups = vec![
+            lookup(secret, texts(task, all, BlobKind::Secret)),
+            lookup(config, texts(task, all, BlobKind::Config)),
+            lookup(env, self.variables(task)?),
+        ];
+        let template = template::compile_with(text, lookups).map_err(|words| failed(Some(&words)))?;
+        let filled = self.render(&template).map_err(|words| {
+            let costly = words.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
+            let missing = missing.get().map(|(kind, target)| not_found(kind, target, text));
+            failed(missing.as_deref().or(costly))
+        })?;
+        Ok(filled.into_bytes())
+    }
+
+    /// The task's environment.
+    fn variables(&self, task: &Task) -> Result<Vec<(String, String)>, ExecutorError> {
+        let variables = task.spec.container.env.iter().map(|variable| {
+            let variable = self.expand(variable)?;
+            let (name, value) = variable.split_once('=').unwrap_or((&variable, ""));
+            Ok((name.to_owned(), value.to_owned()))
+        });
+        variables.collect()
+    }
+}
+
+/// A target is named only where the template spells it out: another may be made of a secret.
+fn not_found(kind: &str, target: &str, template: &str) -> String {
+    match ['"', '`'].iter().any(|quote| template.contains(&format!("{quote}{target}{quote}"))) {
+        true => format!("{kind} target {target} not found"),
+        false => format!("{kind} target not found (its name is computed, and may show a secret)"),
+    }
+}
+
+/// What a task has of a kind, by target; a text only, for another cannot be part of one.
+fn texts(task: &Task, blobs: &[Arc<AssignedBlob>], wanted: BlobKind) -> Vec<(String, String)> {
+    let all = blob_references(&task.spec.container).zip(blobs).filter(|((kind, _), _)| *kind == wanted);
+    let text = |((_, reference), blob): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
+        Some((reference.target.clone(), String::from_utf8(blob.data.to_vec()).ok()?))
+    };
+    all.filter_map(text).collect()
+}
+
+/// Functions of a template of a secret or a config: what the task has of each kind, by the names that the task knows.
+pub(crate) const LOOKUPS: [&str; 3] = ["secret", "config", "env"];
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use skep_cluster::model::Annotations;
+
+    #[test]
+    fn expands_what_docker_expands() {
+        let task = Task {
+            id: "t1".into(),
+            slot: 2,
+            node_id: "n1".into(),
+            service_annotations: Annotations { name: "web".to_owned(), ..Annotations::default() },
+            ..Task::default()
+        };
+        let facts = Facts::new(&task, "host1");
+        assert_eq!(facts.expand("{{.Node.Hostname}}-{{.Task.Slot}}").unwrap(), "host1-2");
+        assert_eq!(facts.expand("X={{.Task.Name}} {{.Service.Name}}").unwrap(), "X=web.2.t1 web");
+        assert_eq!(facts.expand("a\\tb").unwrap(), "a\\tb");
+        assert!(facts.expand("{{.Node").is_err());
+        let large = "{{range 100}}".to_owned() + &"a".repeat(5000) + "{{end}}";
+        assert!(facts.expand(&large).is_ok() && (0..200).any(|_| facts.expand(&large).is_err()));
+    }
+
+    #[test]
+    fn a_template_names_what_its_task_has_and_no_error_shows_it() {
+        let reference = |name: &str| BlobReference { target: name.to_owned(), ..BlobReference::default() };
+        let mut task = Task {
+            service_annotations: Annotations { name: "web".to_owned(), ..Annotations::default() },
+            ..Task::default()
+        };
+        task.spec.container.secrets = vec![reference("password")];
+        task.spec.container.configs = vec![reference("app")];
+        task.spec.container.env = vec!["WHO={{.Node.Hostname}}".to_owned()];
+        let facts = Facts::new(&task, "host1");
+        let blob = |kind: BlobKind, text: &str, is_template| {
+            Arc::new(AssignedBlob {
+                kind: kind.into(),
+                name: "it".to_owned(),
+                data: text.as_bytes().to_vec().into(),
+                is_template,
+                ..AssignedBlob::default()
+            })
+        };
+        let app = |text: &str| {
+            let blobs = [blob(BlobKind::Secret, "hunter2", false), blob(BlobKind::Config, text, true)];
+            facts.contents(&task, &blobs).remove(1).map(|content| String::from_utf8(content).unwrap())
+        };
+        let text = r#"{{.Service.Name}}:{{secret "password"}}@{{env "WHO"}}{{env "NONE"}}"#;
+        assert_eq!(app(text).unwrap(), "web:hunter2@host1");
+        let error = app(r#"{{secret "other"}}"#).unwrap_err().to_string();
+        assert_eq!(error, "config it cannot be expanded: secret target other not found");
+        let error = app("{{range 100000}}{{end}}").unwrap_err().to_string();
+        assert_eq!(error, "config it cannot be expanded: it takes too much");
+        for hostile in [
+            r#"{{secret (secret "password")}}"#,
+            r#"{{secret "password" | printf "/etc/%s" | config}}"#,
+            r#"{{index (secret "password") "x"}}"#,
+            r#"{{(secret "password").Length}}"#,
+            r#"{{truncate "a" (secret "password")}}"#,
+        ] {
+            let error = app(hostile).unwrap_err().to_string();
+            assert!(!error.contains("hunter2"), "{hostile}: {error}");
+        }
+        let secret = [blob(BlobKind::Secret, "{{hunter2}}", true), blob(BlobKind::Config, "", false)];
+        let error = facts.contents(&task, &secret).remove(0).unwrap_err().to_string();
+        assert_eq!(error, "secret it cannot be expanded");
+    }
+}

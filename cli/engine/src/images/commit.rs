@@ -1,0 +1,315 @@
+//! `POST /commit` and `POST /images/create?fromSrc=…`: images of what is on this machine.
+
+use std::io::{self, Cursor, Read};
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use skep_image::{Draft, Image, ImageConfig, ImageId, LAYERS_MAX, Platform, Progress, Reference, RegistrySettings};
+use skep_runtime::Runtime;
+use skep_runtime::config::ContainerRecord;
+
+use super::compressed::without_bzip2_or_xz;
+use super::dockerfile::{self, Changed};
+use super::{PlatformChoice, config};
+use crate::convert::container::config::health_check;
+use crate::docker::create::Config;
+use crate::docker::image as docker;
+use crate::engine::Engine;
+use crate::error::{Error, Result};
+
+/// Block of a tar archive, in bytes. The first one of an archive without entries is empty.
+const BLOCK: usize = 512;
+
+/// What an image is made of, and how.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CommitContainer {
+    /// The container: a name, or an id.
+    pub container: String,
+    /// The image's name.
+    pub reference: Option<Reference>,
+    /// Who made it.
+    pub author: String,
+    /// Why.
+    pub comment: String,
+    /// What containers of it run, as far as that is something else than what the container does.
+    pub config: Config,
+    /// Instructions of a Dockerfile.
+    pub changes: Vec<String>,
+    /// The container goes on meanwhile.
+    pub no_pause: bool,
+}
+
+/// How an image is made of an archive of files.
+#[derive(Debug, Clone, Default)]
+pub struct ImportImage {
+    /// The image's name.
+    pub reference: Option<Reference>,
+    /// Why it is made; empty: where it came from.
+    pub message: String,
+    /// Instructions of a Dockerfile.
+    pub changes: Vec<String>,
+    /// What it is for; this machine's, if nothing is said.
+    pub platform: PlatformChoice,
+}
+
+impl Engine {
+    /// Makes an image of a container's: with what it has changed, and what it runs. Returns its id.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`]; its files cannot be read, or not be kept.
+    pub fn commit_container(&self, request: &CommitContainer) -> Result<String> {
+        let runtime = self.runtime()?;
+        check_name(request.reference.as_ref())?;
+        let (record, _) = runtime.record(&request.container)?;
+        let base: ImageId = record
+            .image_id
+            .parse()
+            .map_err(|_| Error::bad_argument(format!("invalid image id {:?}", record.image_id)))?;
+        let image = runtime.images().image(&base)?;
+        if image.layers.len() >= LAYERS_MAX {
+            return Err(Error::bad_argument(format!(
+                "max depth exceeded: {} has {LAYERS_MAX} layers",
+                record.config.image
+            )));
+        }
+        let mut changed = Changed { config: config_of(&record, &image), on_build: Vec::new() };
+        lay_over(&mut changed, &request.config)?;
+        changed.apply(&request.changes)?;
+        let mut draft = Draft::new(runtime.images(), Some(&base))?;
+        let has_layer = add_changes(&runtime, &record.id, !request.no_pause, &mut draft)?;
+
+        let mut document = runtime.images().configuration(&base)?;
+        let known = ["architecture", "variant", "os", "os.version", "os.features", "history"];
+        document.retain(|name, _| known.contains(&name.as_str()));
+        if !request.author.is_empty() {
+            document.insert("author".to_owned(), request.author.clone().into());
+        }
+        let mut step = step(&request.comment);
+        step.insert("created_by".to_owned(), record.resolved.cmd.join(" ").into());
+        if !request.author.is_empty() {
+            step.insert("author".to_owned(), request.author.clone().into());
+        }
+        if !has_layer {
+            step.insert("empty_layer".to_owned(), true.into());
+        }
+        let id = finish(draft, document, step, &changed, request.reference.as_ref())?;
+        tell(&runtime, "create", &id, &changed, request.reference.as_ref());
+        let name = request.reference.as_ref().map(Reference::familiar).unwrap_or_default();
+        let said = [("comment", request.comment.as_str()), ("imageID", &id), ("imageRef", &name)];
+        runtime.journal().container(&record, "commit", &said);
+        Ok(id)
+    }
+
+    /// Makes an image of an archive of files, plain or compressed. Returns its id.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::BadArgument`]; the archive cannot be read, or not be kept.
+    pub fn import_image(&self, request: &ImportImage, archive: &mut dyn Read) -> Result<String> {
+        let runtime = self.runtime()?;
+        check_name(request.reference.as_ref())?;
+        let mut changed = Changed::default();
+        changed.apply(&request.changes)?;
+        if let Some(platform) = request.platform.0.as_ref().filter(|platform| platform.os != "linux") {
+            return Err(Error::bad_argument(format!("operating system is not supported: {}", platform.os)));
+        }
+        let mut draft = Draft::new(runtime.images(), None)?;
+        draft.add_layer(without_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
+        // What this processor can do says nothing of what the files need.
+        let platform = request.platform.0.clone().unwrap_or_else(|| Platform { variant: None, ..Platform::host() });
+        let mut document = Map::new();
+        document.insert("architecture".to_owned(), platform.architecture.into());
+        document.insert("os".to_owned(), platform.os.into());
+        document.extend(platform.variant.map(|variant| ("variant".to_owned(), variant.into())));
+        let message = if request.message.is_empty() { "Imported from -" } else { &request.message };
+        let id = finish(draft, document, step(message), &changed, request.reference.as_ref())?;
+        tell(&runtime, "import", &id, &changed, request.reference.as_ref());
+        Ok(id)
+    }
+
+    /// [`Self::import_image`] of what is at an address (`http` or `https`); `progress` hears of it once there is something.
+    ///
+    /// # Errors
+    /// As [`Self::import_image`], or nothing can be had from there.
+    pub async fn import_image_from(
+        &self,
+        url: &str,
+        request: &ImportImage,
+        settings: &RegistrySettings,
+        progress: Arc<dyn Progress>,
+    ) -> Result<String> {
+        let (engine, mut request, from) = (self.clone(), request.clone(), url.to_owned());
+        if request.message.is_empty() {
+            request.message = format!("Imported from {from}");
+        }
+        let taken = skep_image::download(url, settings, move |archive| {
+            progress.message(&format!("Downloading from {from}"));
+            engine.import_image(&request, archive)
+        });
+        taken.await?
+    }
+}
+
+fn check_name(reference: Option<&Reference>) -> Result<()> {
+    match reference.and_then(Reference::digest) {
+        Some(_) => Err(Error::bad_argument("refusing to create a tag with a digest reference")),
+        None => Ok(()),
+    }
+}
+
+/// What a container runs, as the configuration of an image.
+fn config_of(record: &ContainerRecord, image: &Image) -> ImageConfig {
+    let resolved = &record.resolved;
+    let mut volumes = image.config.volumes.clone();
+    volumes.extend(record.mounts.iter().filter(|point| point.anonymous).map(|point| point.target.clone()));
+    volumes.sort();
+    volumes.dedup();
+    ImageConfig {
+        user: resolved.user.clone(),
+        exposed_ports: resolved.exposed_ports.clone(),
+        env: resolved.env.clone(),
+        entrypoint: resolved.entrypoint.clone(),
+        cmd: resolved.cmd.clone(),
+        volumes,
+        working_dir: resolved.working_dir.clone(),
+        labels: resolved.labels.clone(),
+        stop_signal: record.config.stop_signal.clone().or_else(|| image.config.stop_signal.clone()),
+        // None where it is switched off, which is to stay so.
+        healthcheck: resolved.health.clone().or_else(|| record.config.health.clone()),
+        ..ImageConfig::default()
+    }
+}
+
+/// Puts what is asked for in the place of what the container has. Lists and labels have both.
+fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
+    let config = &mut changed.config;
+    for (given, place) in [(&asked.user, &mut config.user), (&asked.working_dir, &mut config.working_dir)] {
+        if !given.is_empty() {
+            place.clone_from(given);
+        }
+    }
+    for port in asked.exposed_ports.iter().flat_map(|ports| ports.names()) {
+        dockerfile::expose(&mut config.exposed_ports, port, &[]).map_err(Error::bad_argument)?;
+    }
+    for variable in asked.env.iter().flatten() {
+        let (name, value) = variable.split_once('=').unwrap_or((variable.as_str(), ""));
+        dockerfile::set(&mut config.env, name, value);
+    }
+    let [entrypoint, cmd] = [&asked.entrypoint, &asked.cmd].map(|words| words.clone().unwrap_or_default());
+    if !entrypoint.is_empty() {
+        // The arguments of another program are not for this one.
+        (config.entrypoint, config.cmd) = (entrypoint, cmd);
+    } else if !cmd.is_empty() {
+        config.cmd = cmd;
+    }
+    for path in asked.volumes.iter().flat_map(|volumes| volumes.names()) {
+        dockerfile::add(&mut config.volumes, path.to_owned());
+    }
+    config.labels.extend(asked.labels.clone().unwrap_or_default());
+    let stop_signal = asked.stop_signal.clone().filter(|signal| !signal.is_empty());
+    config.stop_signal = stop_signal.or(config.stop_signal.take());
+    config.healthcheck = asked.healthcheck.as_ref().map(health_check).or(config.healthcheck.take());
+    changed.on_build.extend(asked.on_build.clone().unwrap_or_default());
+    Ok(())
+}
+
+/// Puts what a container has changed on top; false where that is nothing, which is no layer.
+fn add_changes(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -> Result<bool> {
+    let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
+    std::thread::scope(|scope| {
+        let pack = move || runtime.pack_changes(id, pause, &mut writer);
+        let packing = std::thread::Builder::new().spawn_scoped(scope, pack).map_err(Error::Pipe)?;
+        // It has the only end to read from: whoever packs notices where it gives up.
+        let added = add_unless_empty(draft, reader);
+        match packing.join() {
+            Ok(Err(skep_runtime::Error::Copy { source, .. }))
+                if source.kind() == io::ErrorKind::BrokenPipe && added.is_err() =>
+            {
+                added
+            }
+            Ok(packed) => packed.map_err(Error::from).and(added),
+            Err(_) => Err(Error::Pipe(io::Error::other("the packing thread ended early"))),
+        }
+    })
+}
+
+fn add_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<bool> {
+    let mut start = Vec::with_capacity(BLOCK);
+    archive.by_ref().take(BLOCK as u64).read_to_end(&mut start).map_err(Error::Pipe)?;
+    if start.iter().all(|byte| *byte == 0) {
+        io::copy(&mut archive, &mut io::sink()).map_err(Error::Pipe)?;
+        return Ok(false);
+    }
+    draft.add_layer(Cursor::new(start).chain(archive))?;
+    Ok(true)
+}
+
+/// One more line of an image's history.
+fn step(comment: &str) -> Map<String, Value> {
+    let mut step = Map::from_iter([("created".to_owned(), Timestamp::now().to_string().into())]);
+    step.extend((!comment.is_empty()).then(|| ("comment".to_owned(), comment.into())));
+    step
+}
+
+fn finish(
+    draft: Draft,
+    mut document: Map<String, Value>,
+    step: Map<String, Value>,
+    changed: &Changed,
+    name: Option<&Reference>,
+) -> Result<String> {
+    let on_build = (!changed.on_build.is_empty()).then(|| Some(changed.on_build.clone()));
+    let config = docker::Config { on_build, ..config(&changed.config) };
+    document.insert("config".to_owned(), json!(config));
+    document.extend(step.get("created").map(|created| ("created".to_owned(), created.clone())));
+    match document.get_mut("history") {
+        Some(Value::Array(history)) => history.push(step.into()),
+        _ => _ = document.insert("history".to_owned(), json!([step])),
+    }
+    Ok(draft.finish(document, name.map(std::slice::from_ref).unwrap_or_default())?.to_string())
+}
+
+fn tell(runtime: &Runtime, action: &str, id: &str, changed: &Changed, name: Option<&Reference>) {
+    runtime.journal().image(action, id, id, &changed.config.labels);
+    if let Some(name) = name {
+        runtime.journal().image("tag", id, &name.familiar(), &changed.config.labels);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_asked_for_stands_over_what_the_container_has() {
+        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        let config = ImageConfig {
+            user: "1".to_owned(),
+            env: words(&["A=1", "B=2"]),
+            cmd: words(&["old"]),
+            volumes: words(&["/b"]),
+            stop_signal: Some("SIGQUIT".to_owned()),
+            ..ImageConfig::default()
+        };
+        let before = Changed { config, on_build: Vec::new() };
+        let mut same = before.clone();
+        lay_over(&mut same, &Config::default()).unwrap();
+        assert_eq!(same, before);
+
+        let asked = json!({
+            "Env": ["B=3", "C=4"], "Entrypoint": ["new"], "Volumes": {"/a": {}}, "ExposedPorts": {"80": {}},
+            "Labels": {"k": "v"}, "OnBuild": ["RUN make"],
+        });
+        let mut changed = before;
+        lay_over(&mut changed, &serde_json::from_value(asked).unwrap()).unwrap();
+        let Changed { config, on_build } = changed;
+        assert_eq!(config.env, words(&["A=1", "B=3", "C=4"]));
+        assert_eq!((config.entrypoint, config.cmd), (words(&["new"]), Vec::new()));
+        assert_eq!((config.volumes, config.exposed_ports), (words(&["/a", "/b"]), words(&["80/tcp"])));
+        assert_eq!((config.labels["k"].as_str(), config.user.as_str()), ("v", "1"));
+        assert_eq!((config.stop_signal.as_deref(), on_build), (Some("SIGQUIT"), words(&["RUN make"])));
+    }
+}

@@ -1,0 +1,31 @@
+//! Which layers the images share, and what they take on disk.
+
+use skep_image::{Digest, Image};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Every layer's size, and how many images have it.
+pub(crate) struct Layers(BTreeMap<Digest, (u64, usize)>);
+
+impl Layers {
+    pub(crate) fn of(images: &[Image]) -> Self {
+        let mut layers: BTreeMap<Digest, (u64, usize)> = BTreeMap::new();
+        for image in images {
+            let mut seen = BTreeSet::new();
+            for layer in image.layers.iter().filter(|layer| seen.insert(layer.diff_id)) {
+                layers.entry(layer.diff_id).or_insert((layer.size, 0)).1 += 1;
+            }
+        }
+        Self(layers)
+    }
+
+    pub(crate) fn size(&self) -> i64 {
+        i64::try_from(self.0.values().map(|(size, _)| size).sum::<u64>()).unwrap_or(i64::MAX)
+    }
+
+    /// How much of an image others have, too.
+    pub(crate) fn shared_size(&self, image: &Image) -> i64 {
+        let is_shared = |id: &Digest| self.0.get(id).is_some_and(|(_, images)| *images > 1);
+        let shared = image.layers.iter().filter(|layer| is_shared(&layer.diff_id)).map(|layer| layer.size);
+        i64::try_from(shared.sum::<u64>()).unwrap_or(i64::MAX)
+    }
+}

@@ -1,0 +1,132 @@
+//! What is wrong with the network of this machine, or of all nodes.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use skep_cluster::api::ListNodesRequest;
+use skep_cluster::model::{Node, TunnelEnd};
+use skep_net::Finding;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::ErrorKind;
+use crate::client::Swarm;
+use crate::engine::Engine;
+use crate::error::{Error, Result, chain_of};
+use crate::host::hostname;
+
+/// What a node has to look at itself: it asks all others, and waits for those that do not answer.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// What the managers have to tell who is down: a doctor is needed most where they do not answer.
+const MANAGERS_PATIENCE: Duration = Duration::from_secs(3);
+
+/// What was found on a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Examined {
+    /// Its name.
+    pub node: String,
+    /// What is wrong.
+    pub findings: Vec<Finding>,
+}
+
+impl Engine {
+    /// What is wrong with the network of this machine. Blocks. With `repair`, what is not as it should be is put right.
+    ///
+    /// # Errors
+    /// The kernel or the state on disk cannot be read.
+    pub fn examine_network(&self, repair: bool) -> Result<Examined> {
+        Ok(Examined { node: hostname(), findings: self.runtime()?.examine_network(repair)? })
+    }
+
+    /// Leaves out the tunnels to nodes that are down, as far as this node can learn of them: a worker cannot.
+    pub async fn excuse_nodes_down(&self, examined: &mut Examined) {
+        let asked = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
+        if let Ok(Some(listed)) = tokio::time::timeout(MANAGERS_PATIENCE, asked).await {
+            let nodes: Vec<Node> = listed.nodes.into_iter().map(Node::from).collect();
+            excuse_silence(std::slice::from_mut(examined), &nodes);
+        }
+    }
+
+    /// What is wrong with the firewall and the limits of this machine, whatever runs on it. Blocks.
+    ///
+    /// # Errors
+    /// The kernel or the state on disk cannot be read.
+    pub fn examine_machine(&self) -> Result<Examined> {
+        Ok(Examined { node: hostname(), findings: self.runtime()?.net().examine_machine()? })
+    }
+}
+
+impl Swarm {
+    /// The same of all nodes, by name. A node that cannot look is a finding of its own.
+    ///
+    /// # Errors
+    /// The managers do not tell which nodes there are.
+    pub async fn examine_networks(&self, repair: bool) -> Result<Vec<Examined>> {
+        let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
+        let nodes: Vec<Node> = nodes.into_iter().map(Node::from).collect();
+        let mut all = join_all(nodes.iter().map(async |node| {
+            let asked = tokio::time::timeout(PATIENCE, self.examine_node(&node.id, repair)).await;
+            let late = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
+            let findings = asked.unwrap_or_else(|_| Err(late())).unwrap_or_else(|error| {
+                vec![Finding::new(
+                    format!("it cannot be asked: {}", chain_of(&error)),
+                    "see `skep node ls`, and run `skep network doctor` on the node itself",
+                )]
+            });
+            Examined { node: node.hostname().to_owned(), findings }
+        }))
+        .await;
+        excuse_silence(&mut all, &nodes);
+        all.sort_by(|a, b| a.node.cmp(&b.node));
+        Ok(all)
+    }
+
+    async fn examine_node(&self, node: &str, repair: bool) -> Result<Vec<Finding>> {
+        let tunnel = self.client().open_tunnel(node, TunnelEnd::Examination { repair }).await?;
+        let (mut near, far) = tokio::io::duplex(1 << 16);
+        let reading = async {
+            let mut text = Vec::new();
+            near.shutdown().await?;
+            near.read_to_end(&mut text).await.map(|_| text)
+        };
+        let (carried, text) = tokio::join!(tunnel.carry(far), reading);
+        carried?;
+        let text = text.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
+        serde_json::from_slice(&text).map_err(|error| Error::new(ErrorKind::Internal, format!("its answer: {error}")))
+    }
+}
+
+/// A node that is down is told of once, and not by each of the others. Its machine may have joined anew, and has to answer then.
+fn excuse_silence(all: &mut [Examined], nodes: &[Node]) {
+    let addresses = |is_down: bool| -> BTreeSet<Ipv4Addr> {
+        let nodes = nodes.iter().filter(|node| node.is_down() == is_down);
+        nodes.filter_map(|node| node.data_path()?.parse().ok()).collect()
+    };
+    let down = &addresses(true) - &addresses(false);
+    for examined in all {
+        examined.findings.retain(|finding| finding.silent_node.is_none_or(|node| !down.contains(&node)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_cluster::api::NodeState::{Down, Ready};
+
+    use super::*;
+
+    #[test]
+    fn nobody_complains_of_the_tunnel_to_a_node_that_is_down() {
+        let nodes = [(1, Ready), (2, Down), (3, Down), (3, Ready)].map(|(last, state)| {
+            let mut node = Node { data_path_addr: format!("10.0.0.{last}"), ..Node::default() };
+            node.status.state = state;
+            node
+        });
+        let silent = |last| Finding { silent_node: Some(Ipv4Addr::new(10, 0, 0, last)), ..Finding::default() };
+        let mut all = [Examined { node: "other".to_owned(), findings: [1, 2, 3].map(silent).to_vec() }];
+        excuse_silence(&mut all, &nodes);
+        assert_eq!(all[0].findings, [1, 3].map(silent));
+    }
+}

@@ -1,0 +1,43 @@
+//! What changing a single service would do, as a plan of one step.
+
+use skep_image::{PullError, PullOptions};
+
+use super::plan::{self, Plan};
+use crate::client::Swarm;
+use crate::error::Result;
+use crate::services::compare::Comparison;
+use crate::services::edit::Edit;
+use crate::services::image::Pinning;
+
+impl Swarm {
+    /// What [`Swarm::edit_service`] would do. A registry is asked, and nothing is changed.
+    ///
+    /// # Errors
+    /// As there; what the managers would refuse is in the plan.
+    pub async fn plan_edit(
+        &self,
+        name: &str,
+        edit: &Edit,
+        registries: impl Fn() -> Result<PullOptions, PullError>,
+        pinning: Pinning,
+    ) -> Result<Plan> {
+        let (id, comparison, warnings) = self.compare_edited(name, edit, registries, pinning).await?;
+        self.plan_service(id, comparison, warnings).await
+    }
+
+    /// What going back to what a service was before its last change would do.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] if it was never changed.
+    pub async fn plan_roll_back(&self, name: &str) -> Result<Plan> {
+        let (id, comparison) = self.compare_rolled_back(name).await?;
+        self.plan_service(id, comparison, Vec::new()).await
+    }
+
+    async fn plan_service(&self, id: String, comparison: Comparison, warnings: Vec<String>) -> Result<Plan> {
+        let mut plan = plan::of_service(id, comparison, warnings);
+        plan.name_tasks(self.tasks_replaced_by(&plan.changed).await?);
+        self.try_plan(&mut plan).await?;
+        Ok(plan)
+    }
+}

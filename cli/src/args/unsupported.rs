@@ -1,0 +1,65 @@
+//! What docker has and skep has not, on purpose or not yet: said by name, with what does the work instead.
+
+const ELSEWHERE: &str = "skep works only on the local host; for another one, run `ssh HOST skep …`";
+const CHECKPOINTS: &str = "skep has no checkpoints; use criu";
+const CLUSTER_VOLUMES: &str = "skep has no cluster volumes (CSI); use --opt to mount NFS or CIFS";
+
+/// Why there is no such flag, in place of "unknown flag". `path` is the command's, without the program's name.
+pub(super) fn flag(path: &str, name: &str) -> Option<&'static str> {
+    let (noun, verb) = path.rsplit_once(' ').unwrap_or(("", path));
+    Some(match (noun, verb, name) {
+        ("", "", "-H" | "--host" | "-c" | "--context") => ELSEWHERE,
+        ("", "", name) if name.starts_with("--tls") => ELSEWHERE,
+        ("", "", "--config") => "the variable DOCKER_CONFIG names the directory of docker's config.json",
+        ("" | "container", "run" | "create", name) => return of_run(name),
+        ("" | "container", "start", "--checkpoint" | "--checkpoint-dir") => CHECKPOINTS,
+        ("", "images", "--tree") | ("image", "ls", "--tree") => "skep stores one platform for each image",
+        ("" | "image" | "builder", "build", "--attest") => "use --provenance or --sbom",
+        ("" | "image" | "builder", "build", "--builder") => {
+            "skep has no builder instances; set BUILDKIT_HOST to choose a BuildKit"
+        }
+        ("builder", "prune", "--filter" | "--keep-storage") => "the build cache can only be removed entirely",
+        (
+            "volume",
+            _,
+            "--availability"
+            | "--cluster"
+            | "--group"
+            | "--limit-bytes"
+            | "--required-bytes"
+            | "--scope"
+            | "--secret"
+            | "--sharing"
+            | "--topology-preferred"
+            | "--topology-required"
+            | "--type",
+        ) => CLUSTER_VOLUMES,
+        _ => return None,
+    })
+}
+
+/// Of `run` and `create`.
+fn of_run(name: &str) -> Option<&'static str> {
+    Some(match name {
+        "--cpu-count" | "--cpu-percent" | "--io-maxbandwidth" | "--io-maxiops" => {
+            "it applies only to Windows containers"
+        }
+        "--use-api-socket" => "use --volume /var/run/docker.sock:/var/run/docker.sock",
+        _ => return None,
+    })
+}
+
+/// The same for a command.
+pub(super) fn command(path: &str) -> Option<&'static str> {
+    Some(match path {
+        "plugin" => "skep has no plugins; use volume --opt for mounts, and the Container Device Interface for devices",
+        "context" => ELSEWHERE,
+        "checkpoint" => CHECKPOINTS,
+        "manifest" => "skep does not create multi-platform manifests; use buildah manifest or skopeo",
+        "trust" => "skep does not sign images; use cosign or notation",
+        "buildx" => "use skep build, which runs buildah or the BuildKit at BUILDKIT_HOST",
+        "scout" => "skep does not scan images for vulnerabilities; use trivy or grype",
+        "volume update" => CLUSTER_VOLUMES,
+        _ => return None,
+    })
+}

@@ -1,0 +1,121 @@
+//! The name under which a call's changes are remembered: a call that comes again, because its answer was lost with a leader,
+//! is answered again and not carried out again.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tonic::Request;
+
+/// Name of the metadata entry with which the manager that a call has entered by names it.
+pub(crate) const REQUEST_METADATA: &str = "skep-request";
+
+tokio::task_local! {
+    static CALL: Name;
+}
+
+/// Of a call, with the number of changes that it has made: there may be several.
+pub(super) struct Name {
+    name: Option<String>,
+    changes: AtomicU32,
+}
+
+impl Name {
+    /// As the request says.
+    pub(super) fn of<T>(request: &Request<T>) -> Self {
+        let name = request.metadata().get(REQUEST_METADATA).and_then(|name| name.to_str().ok()).map(str::to_owned);
+        Self { name, changes: AtomicU32::new(0) }
+    }
+
+    /// What `work` gives; its changes have this name.
+    pub(super) async fn scope<W: Future>(self, work: W) -> W::Output {
+        CALL.scope(self, work).await
+    }
+}
+
+/// The name of the next change; "" where the call has none.
+pub(super) fn next_change() -> String {
+    let next = |call: &Name| {
+        let number = call.changes.fetch_add(1, Ordering::Relaxed);
+        call.name.as_ref().map(|name| format!("{name}/{number}"))
+    };
+    CALL.try_with(next).ok().flatten().unwrap_or_default()
+}
+
+/// An answer, as it is remembered.
+pub(super) fn written(answer: &impl Serialize) -> String {
+    serde_json::to_string(answer).unwrap_or_default()
+}
+
+/// [`written`] by this release or another; `None` if it cannot be read.
+pub(super) fn read<T: DeserializeOwned>(answer: &str) -> Option<T> {
+    serde_json::from_str(answer).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use skep_common::ErrorKind;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::api::{
+        Annotations, ContainerSpec, CreateServiceRequest, RemoveServiceRequest, ServiceSpec, TaskSpec, service_spec,
+    };
+    use crate::control::ControlService;
+    use crate::env::Surroundings;
+    use crate::logs::LogBroker;
+    use crate::store::{MemoryStore, Store};
+    use crate::timing::Timing;
+
+    fn request(name: &str, service: &str) -> Request<CreateServiceRequest> {
+        let container = ContainerSpec { image: "i".into(), ..ContainerSpec::default() };
+        let spec = ServiceSpec {
+            annotations: Some(Annotations { name: service.into(), ..Annotations::default() }),
+            task: Some(TaskSpec { container: Some(container), ..TaskSpec::default() }),
+            mode: Some(service_spec::Mode::Global(Default::default())),
+            ..ServiceSpec::default()
+        };
+        let mut request = Request::new(CreateServiceRequest { spec: Some(spec) });
+        request.metadata_mut().insert(REQUEST_METADATA, name.parse().unwrap());
+        request
+    }
+
+    #[tokio::test]
+    async fn what_was_answered_late_or_not_at_all_is_made_once() {
+        let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
+        let logs = LogBroker::new(store.clone(), Surroundings::system(), stop.clone());
+        let control =
+            ControlService::new(store.clone(), None, logs, Timing::default(), Surroundings::system(), stop.clone());
+        let create = async |request: Request<CreateServiceRequest>| {
+            let answer = Name::of(&request).scope(control.create_service(request)).await;
+            answer.map(|answer| answer.service.unwrap().id)
+        };
+        let first = create(request("a", "web")).await.unwrap();
+        assert_eq!(create(request("a", "web")).await.unwrap(), first, "the same request");
+        assert_eq!(create(request("b", "web")).await.unwrap_err().kind(), ErrorKind::Conflict);
+
+        store.answer_late();
+        assert_eq!(create(request("c", "late")).await.unwrap_err().kind(), ErrorKind::NoQuorum);
+        assert_eq!(create(request("d", "late")).await.unwrap_err().kind(), ErrorKind::Conflict, "it is there by now");
+        create(request("c", "late")).await.unwrap();
+        assert_eq!(store.view().services().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn what_was_refused_is_not_carried_out_when_it_comes_again() {
+        let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
+        let logs = LogBroker::new(store.clone(), Surroundings::system(), stop.clone());
+        let control = ControlService::new(store, None, logs, Timing::default(), Surroundings::system(), stop);
+        let create = async |name: &str| {
+            let request = request(name, "web");
+            Name::of(&request).scope(control.create_service(request)).await
+        };
+        create("a").await.unwrap();
+        assert_eq!(create("b").await.unwrap_err().kind(), ErrorKind::Conflict);
+        control.remove_service(Request::new(RemoveServiceRequest { r#ref: "web".into() })).await.unwrap();
+        assert_eq!(create("b").await.unwrap_err().kind(), ErrorKind::Conflict);
+        create("c").await.unwrap();
+    }
+}

@@ -1,0 +1,47 @@
+//! Tells a copy of a node's machine from the node at a new address: the session of one that has moved does not go on.
+
+use std::net::{IpAddr, SocketAddr};
+
+use tonic::Status;
+
+use super::Shared;
+use crate::transport::Caller;
+
+/// Between two looks at the session, milliseconds before they are scaled: a small part of the time that a node has to return.
+const LOOK_MS: u64 = 100;
+/// Beyond the time in which a dead connection is found, and within that which an agent waits for its answer; likewise.
+const MARGIN_MS: u64 = 500;
+
+impl Shared {
+    /// Returns when the node is in session from no other address. Who has moved waits here: sent away, it might ask again only
+    /// after it was given up.
+    ///
+    /// # Errors
+    /// If that session outlasts any whose connection is dead.
+    pub(super) async fn refuse_copy(&self, caller: &Caller) -> Result<(), Status> {
+        let (clock, timing) = (&self.surroundings.clock, self.timing);
+        let deadline = clock.instant() + timing.quiet() + timing.sign_of_life() + timing.scale(MARGIN_MS);
+        while let Some(addr) = self.in_session_elsewhere(caller) {
+            if clock.instant() >= deadline {
+                return Err(Status::already_exists(format!(
+                    "this node is in session from {addr}, too: on the machine that is a copy, stop the agent and delete its \
+                     swarm directory"
+                )));
+            }
+            clock.sleep(timing.scale(LOOK_MS)).await;
+        }
+        Ok(())
+    }
+
+    /// From where, if it is. A manager that calls from where raft knows it is the original, whoever came first.
+    fn in_session_elsewhere(&self, caller: &Caller) -> Option<String> {
+        let view = self.store.view();
+        let node = view.nodes().get(&caller.node_id)?;
+        let ip = caller.addr?.ip().to_canonical();
+        let from = node.shown_address(ip);
+        let member = node.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
+        let is_known =
+            node.status.addr.parse::<IpAddr>().ok() == Some(from) || member.is_some_and(|addr| addr.ip() == from);
+        (!is_known && self.sessions.goes_on_elsewhere(&node.id, ip)).then(|| node.status.addr.clone())
+    }
+}

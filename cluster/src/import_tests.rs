@@ -1,0 +1,74 @@
+//! Who may import whom within this crate, as a test over the sources: the compiler would let the stages of the
+//! pipeline lean on each other, and a rule that two of them need would end up in one of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+/// What every part may use: the generated types, the model, errors, time and chance as they are handed in, and with them where
+/// it is counted and traced what was done.
+const GROUND: [&str; 11] =
+    ["api", "error", "id", "metrics", "model", "chunking", "streams", "env", "timing", "traces", "tunnel"];
+
+/// What each part may use beyond the ground and itself.
+const RULES: [(&str, &[&str]); 12] = [
+    ("api", &[]),
+    ("model", &[]),
+    ("store", &[]),
+    ("reconciler", &["store"]),
+    ("orchestrator", &["reconciler", "store"]),
+    ("allocator", &["reconciler", "store"]),
+    ("scheduler", &["reconciler", "store"]),
+    ("usage", &["store"]),
+    ("dispatcher", &["store", "usage", "transport"]),
+    ("logs", &["store", "transport"]),
+    ("images", &["executor", "store", "transport"]),
+    ("agent", &["executor", "store", "transport"]),
+];
+
+/// The control API reaches what it asks or shows: the logs, what tasks use, the certificates, raft's membership, what the
+/// allocator would give to a service, and the form of a saved state.
+const CONTROL: [&str; 8] = ["allocator", "backup", "ca", "logs", "raft", "store", "usage", "transport"];
+
+fn sources(path: &Path, found: &mut Vec<PathBuf>) {
+    if path.is_dir() {
+        for entry in std::fs::read_dir(path).unwrap() {
+            sources(&entry.unwrap().path(), found);
+        }
+    } else if path.extension().is_some_and(|extension| extension == "rs") {
+        found.push(path.to_owned());
+    }
+}
+
+/// The parts of this crate that a source names after `crate::`.
+fn named(text: &str) -> BTreeSet<String> {
+    let word = |rest: &str| -> String {
+        rest.chars().take_while(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || *c == '_').collect()
+    };
+    text.split("crate::").skip(1).map(word).filter(|name| !name.is_empty()).collect()
+}
+
+#[test]
+fn the_stages_import_the_model_and_never_each_other() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut rules: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (part, allowed) in RULES.into_iter().chain([("control", CONTROL.as_slice())]) {
+        rules.insert(part, allowed.iter().copied().chain(GROUND).chain([part]).collect());
+    }
+    // The ground does not lean on what stands on it.
+    rules.insert("model", BTreeSet::from(["api", "id", "model"]));
+    rules.insert("api", BTreeSet::from(["api"]));
+    let mut broken = Vec::new();
+    for (part, allowed) in &rules {
+        let mut files = Vec::new();
+        sources(&root.join(part), &mut files);
+        files.extend(Some(root.join(format!("{part}.rs"))).filter(|file| file.is_file()));
+        assert!(!files.is_empty(), "{part} is gone: take it out of the rules");
+        for file in files {
+            let text = std::fs::read_to_string(&file).unwrap();
+            for name in named(&text).into_iter().filter(|name| !allowed.contains(name.as_str())) {
+                broken.push(format!("{} imports crate::{name}", file.strip_prefix(&root).unwrap().display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}

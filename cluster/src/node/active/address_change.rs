@@ -1,0 +1,138 @@
+//! A manager that has got another address calls on the nodes that miss it: where they know no other, they would ask at the old one
+//! for ever.
+//!
+//! Invariant: **a node takes a new address only from a manager that it knows, and only for that one**. Who else the managers are, it
+//! is told in a session.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures::stream::{self, StreamExt};
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+use super::Active;
+use crate::api::moves_client::MovesClient;
+use crate::api::moves_server::{Moves, MovesServer};
+use crate::api::{ManagerPeer, TellAddressRequest, TellAddressResponse};
+use crate::error::chain;
+use crate::model::{NODE_PORT, Node, NodeId, NodeRole, NodeState};
+use crate::store::Store;
+use crate::transport;
+use crate::transport::Caller;
+
+/// Pause between two rounds of calls, milliseconds before they are scaled.
+const PAUSE_MS: u64 = 1000;
+/// It grows to this while the same nodes do not answer: one of them may be switched on months later.
+const PAUSE_MAX_MS: u64 = 30_000;
+/// So many nodes are called at the same time.
+const CALLS_MAX: usize = 32;
+
+impl Active {
+    /// What hears of managers' new addresses.
+    pub(super) fn hear_of_moves(self: &Arc<Self>) -> Routes {
+        Routes::new(MovesServer::from_arc(Arc::clone(self)))
+    }
+
+    /// Tells this manager's address to every node that is missed, once, if it ever had another.
+    pub(super) async fn call_on_nodes(&self, stop: CancellationToken) {
+        if self.state().has_moved {
+            stop.run_until_cancelled(self.keep_calling()).await;
+        }
+    }
+
+    async fn keep_calling(&self) {
+        let (mut told, mut before, mut pause) = (BTreeSet::from([self.identity().node_id]), Vec::new(), PAUSE_MS);
+        loop {
+            let missed = self.missed(&told);
+            pause = if !missed.is_empty() && missed == before { (pause * 2).min(PAUSE_MAX_MS) } else { PAUSE_MS };
+            let calls = stream::iter(missed.clone()).map(|(node, at)| self.call_on(node, at));
+            told.extend(calls.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
+            before = missed;
+            self.clock().sleep(self.config.timing.scale(pause)).await;
+        }
+    }
+
+    /// The nodes that have no session and were not `told`, and where they were last.
+    fn missed(&self, told: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
+        let Some(view) = self.manager.borrow().as_ref().map(|manager| manager.raft().view()) else { return Vec::new() };
+        let is_missed = |node: &Node| node.status.state != NodeState::Ready && !node.has_left();
+        let nodes = view.nodes().values().filter(|node| is_missed(node) && !told.contains(&node.id));
+        nodes
+            .filter_map(|node| Some((node.id.clone(), SocketAddr::new(node.data_path()?.parse().ok()?, NODE_PORT))))
+            .collect()
+    }
+
+    /// Gives the node back if it knows the address now.
+    async fn call_on(&self, node: NodeId, at: SocketAddr) -> Option<NodeId> {
+        let (timing, request) = (self.config.timing, TellAddressRequest { addr: self.state().advertise_addr.clone() });
+        let call = async {
+            let channel =
+                transport::channel_to_node(at, &node, &self.tls, timing).await.map_err(|error| chain(&error))?;
+            MovesClient::new(channel).tell_address(request).await.map_err(|status| transport::explain(&status))
+        };
+        match self.clock().limit(timing.connect(), call).await.unwrap_or_else(|late| Err(late.to_string())) {
+            Ok(_) => Some(node),
+            Err(reason) => {
+                tracing::debug!(node.id = %node, addr = %at, reason, "the node is not told this manager's address");
+                None
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Moves for Active {
+    async fn tell_address(
+        &self,
+        request: Request<TellAddressRequest>,
+    ) -> Result<Response<TellAddressResponse>, Status> {
+        let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.as_ref());
+        let (known, addr) = (self.managers.known(), &request.get_ref().addr);
+        let managers = with_address(&known, caller, addr)?;
+        if managers != known {
+            tracing::info!(addr, "a manager has a new address");
+            // The last message is followed again and again.
+            self.session.send_modify(|last| last.iter_mut().for_each(|last| last.managers.clone_from(&managers)));
+            self.know_managers(managers).map_err(|error| Status::unavailable(chain(&error)))?;
+        }
+        Ok(Response::new(TellAddressResponse {}))
+    }
+}
+
+/// The `known` managers, of which the `caller` is at `addr`.
+fn with_address(known: &[ManagerPeer], caller: Option<&Caller>, addr: &str) -> Result<Vec<ManagerPeer>, Status> {
+    let id = caller.filter(|caller| caller.role == NodeRole::Manager).map(|caller| caller.node_id.as_str());
+    let mut managers = known.to_vec();
+    let moved = managers.iter_mut().find(|manager| Some(manager.node_id.as_str()) == id);
+    let moved = moved.ok_or_else(|| Status::permission_denied("this node does not know the caller as a manager"))?;
+    transport::parse_address(addr, crate::DEFAULT_PORT).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    addr.clone_into(&mut moved.addr);
+    Ok(managers)
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn only_a_known_manager_is_believed_and_only_of_itself() {
+        let peer = |id: &str, addr: &str| ManagerPeer { node_id: id.to_owned(), addr: addr.to_owned() };
+        let known = [peer("a", "10.0.0.1:2377"), peer("b", "10.0.0.2:2377"), peer("", "10.0.0.3:2377")];
+        let told = |who: Option<(&str, NodeRole)>, addr| {
+            let caller =
+                who.map(|(id, role)| Caller { node_id: id.into(), role, cluster_id: String::new(), addr: None });
+            with_address(&known, caller.as_ref(), addr).map_err(|status| status.code())
+        };
+        let (manager, new) = (Some(("b", NodeRole::Manager)), "10.0.0.9:2377");
+        assert_eq!(told(manager, new), Ok(vec![known[0].clone(), peer("b", new), known[2].clone()]));
+        assert_eq!(told(manager, "no where"), Err(Code::InvalidArgument));
+        for other in [None, Some(("b", NodeRole::Worker)), Some(("c", NodeRole::Manager))] {
+            assert_eq!(told(other, new), Err(Code::PermissionDenied), "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! What is told of a node in a swarm to who scrapes its agent.
+
+use std::collections::BTreeMap;
+
+use prometheus_client::registry::Registry;
+
+use super::Active;
+use crate::api::LocalState;
+use crate::control::counts;
+use crate::metrics::{gauge, gauges};
+use crate::store::{Store, View};
+
+impl Active {
+    /// Why it does not do its whole part; `None` if it does.
+    pub(in crate::node) fn hindrance(&self) -> Option<String> {
+        let info = self.info();
+        if !info.error.is_empty() {
+            return Some(info.error);
+        }
+        let manager = self.manager.borrow().clone();
+        let has_leader = manager.is_none_or(|manager| manager.raft().leadership().borrow().leader.is_some());
+        let reason = match (info.state(), self.session.borrow().is_some(), has_leader) {
+            (LocalState::Active, true, true) => return None,
+            (LocalState::Active, false, _) => "there is no session with a manager yet",
+            (LocalState::Active, true, false) => "the managers have no leader",
+            _ => "this node is joining the managers",
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Has its numbers told.
+    pub(in crate::node) fn register(&self, registry: &mut Registry) {
+        let Some(manager) = self.manager.borrow().clone() else { return };
+        let raft = manager.raft();
+        let leadership = raft.leadership().borrow().clone();
+        let term = ("skep_raft_term", "Term of the managers' consensus, which grows with every election");
+        gauge(registry, term, leadership.term);
+        let leader = ("skep_raft_leader", "Whether this manager leads");
+        gauge(registry, leader, u64::from(leadership.leading));
+        let log = ("skep_raft_log_bytes", "Size of the log that this manager keeps beside its last snapshot");
+        gauge(registry, log, raft.log_bytes() as u64);
+        // Told by one alone, it can be added up over all agents.
+        if leadership.leading {
+            register_swarm(&raft.view(), registry);
+        }
+    }
+}
+
+fn register_swarm(view: &View, registry: &mut Registry) {
+    let tasks = view.tasks().values().map(|task| word(task.state().as_str_name(), "TASK_STATE_"));
+    gauges(registry, ("skep_tasks", "Tasks of the swarm"), "state", counted(tasks));
+    let nodes = view.nodes().values().map(|node| word(node.status.state.as_str_name(), "NODE_STATE_"));
+    gauges(registry, ("skep_nodes", "Nodes of the swarm"), "state", counted(nodes));
+    let (mut running, mut desired) = (Vec::new(), Vec::new());
+    for service in view.services().values().filter(|service| !service.pending_delete) {
+        let counts = counts(view, service);
+        running.push((service.name().to_owned(), counts.running));
+        desired.push((service.name().to_owned(), counts.desired));
+    }
+    let name = "skep_service_tasks_running";
+    gauges(registry, (name, "Tasks of a service that run"), "service", running.into_iter());
+    let name = "skep_service_tasks_desired";
+    gauges(registry, (name, "Tasks of a service that should run"), "service", desired.into_iter());
+}
+
+/// What a state is called, without what all of its kind begin with.
+fn word(name: &str, prefix: &str) -> String {
+    name.trim_start_matches(prefix).to_ascii_lowercase()
+}
+
+/// How often there is each.
+fn counted(words: impl Iterator<Item = String>) -> impl Iterator<Item = (String, u64)> {
+    let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+    words.for_each(|word| *counts.entry(word).or_default() += 1);
+    counts.into_iter()
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus_client::encoding::text::encode;
+
+    use super::*;
+    use crate::api::StoreTransaction;
+    use crate::model::{Mode, Service, Task, TaskState, TaskStatus};
+    use crate::store::create;
+
+    #[test]
+    fn a_swarm_of_a_thousand_tasks_is_told_in_a_few_lines() {
+        let services = (0..20).map(|number| {
+            let mut service = Service { id: format!("s{number}").into(), ..Service::default() };
+            service.spec.annotations.name = format!("web{number}");
+            service.spec.mode = Mode::Replicated(50);
+            create(service)
+        });
+        let tasks = (0..1000).map(|number: usize| {
+            let state = if number < 10 { TaskState::Rejected } else { TaskState::Running };
+            let status = TaskStatus { state, ..TaskStatus::default() };
+            let service_id = format!("s{}", number % 20).into();
+            create(Task { id: format!("t{number}").into(), service_id, status, ..Task::default() })
+        });
+        let (mut view, actions) = (View::default(), services.chain(tasks).collect());
+        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        register_swarm(&view, &mut registry);
+        encode(&mut text, &registry).unwrap();
+        for line in [
+            "skep_tasks{state=\"running\"} 990",
+            "skep_tasks{state=\"rejected\"} 10",
+            "skep_service_tasks_running{service=\"web0\"} 49",
+            "skep_service_tasks_desired{service=\"web0\"} 50",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}\n{text}");
+        }
+        assert!(text.lines().count() < 60, "{text}");
+    }
+}

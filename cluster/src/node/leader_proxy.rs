@@ -1,0 +1,501 @@
+//! In front of all services of a manager: lets in who may call, and passes on to the leader what only the leader
+//! answers. Requests are passed on as they are, streams included.
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Collected, Full, Limited};
+use prost::Message;
+use skep_common::ErrorKind;
+use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
+use tonic::service::Routes;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use tower::{Service, ServiceExt};
+use tracing::Instrument;
+use tracing::field::Empty;
+
+use super::admission::{CALLER, Call};
+use super::manager::Parts;
+use crate::api;
+use crate::client;
+use crate::control::REQUEST_METADATA;
+use crate::env::{Chance, Clock, Surroundings};
+use crate::error::{Error, KIND_METADATA, NO_LEADER, UNTOUCHED_METADATA};
+use crate::raft::{Leadership, RaftNode};
+use crate::store::Store;
+use crate::timing::Timing;
+use crate::traces::TRACED;
+use crate::transport::access::Place;
+use crate::transport::{Complaints, Lane, Peer, Peers, Places, is_answered};
+
+/// What gRPC puts before a message.
+const PREFIX_BYTES: usize = 5;
+/// The largest request of one message, with what gRPC puts before it.
+const REQUEST_BYTES_MAX: usize = client::REQUEST_BYTES_MAX + PREFIX_BYTES;
+/// The largest request of a node without a certificate.
+const ANONYMOUS_BYTES_MAX: usize = 64 << 10;
+/// Requests without a certificate at the same time.
+const ANONYMOUS_MAX: usize = 256;
+/// In which raft term a request is passed on.
+const TERM: &str = "skep-term";
+/// Bytes to and from a container.
+const OPEN_TUNNEL: &str = "/skep.v1.Control/OpenTunnel";
+const OLD_LEADER: &str = "The swarm's leader runs an earlier release of skep, which does not know this: it has to wait \
+                           until every manager is upgraded.";
+
+/// The entrance. Clones share everything.
+#[derive(Clone)]
+pub(super) struct Gate {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    raft: Arc<RaftNode>,
+    peers: Arc<Peers>,
+    timing: Timing,
+    clock: Arc<dyn Clock>,
+    chance: Arc<dyn Chance>,
+    /// Answered by every manager.
+    here: Routes,
+    /// Answered while this manager leads; `None` while it does not, or not yet.
+    leading: watch::Receiver<Option<Routes>>,
+    leadership: watch::Receiver<Leadership>,
+    anonymous: Places,
+    complaints: Complaints,
+}
+
+enum Leader {
+    Here(Routes),
+    /// At this address, in this term.
+    There(String, u64),
+}
+
+impl Gate {
+    pub(super) fn new(
+        raft: Arc<RaftNode>,
+        parts: &Parts,
+        here: Routes,
+        leading: watch::Receiver<Option<Routes>>,
+    ) -> Self {
+        let leadership = raft.leadership();
+        let anonymous = Places::new(ANONYMOUS_MAX);
+        let (peers, timing, Surroundings { clock, chance, .. }) =
+            (parts.peers.clone(), parts.timing, parts.surroundings.clone());
+        let complaints = Complaints::new(clock.clone());
+        let inner = Inner { raft, peers, timing, clock, chance, here, leading, leadership, anonymous, complaints };
+        Self { inner: Arc::new(inner) }
+    }
+}
+
+impl Service<Request<Body>> for Gate {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let inner = self.inner.clone();
+        let span = request_span(&request);
+        let answer = async move { Ok(noted(inner.handle(request).await.unwrap_or_else(|status| status.into_http()))) };
+        Box::pin(answer.instrument(span))
+    }
+}
+
+/// An answer. If it is a refusal, the span in which it was made says why.
+pub(super) fn noted(response: Response<Body>) -> Response<Body> {
+    let status = Status::from_header_map(response.headers());
+    if let Some(refusal) = status.filter(|status| status.code() != Code::Ok) {
+        tracing::Span::current().record("error", refusal.message());
+    }
+    response
+}
+
+/// In which a request is answered: what is called, and by whom. What this node is asked by its own users is traced; what
+/// nodes ask each other is too much for it.
+pub(super) fn request_span(request: &Request<Body>) -> tracing::Span {
+    let (method, peer) = (request.uri().path(), request.extensions().get::<Peer>());
+    match peer.and_then(|peer| peer.addr) {
+        Some(addr) => tracing::info_span!("request", method, peer.addr = %addr, node.id = Empty),
+        None => tracing::info_span!(target: TRACED, "request", method, node.id = Empty, error = Empty),
+    }
+}
+
+impl Inner {
+    async fn handle(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
+        let call = Call::read(&mut request)?;
+        if let Some(caller) = &call.caller {
+            tracing::Span::current().record("node.id", caller.node_id.as_str());
+        }
+        call.admit(&self.raft).inspect_err(|status| call.refused(status, &self.complaints))?;
+        if let Some(caller) = &call.caller {
+            request.extensions_mut().insert(caller.clone());
+            return self.route(request, &call).await.inspect(|answer| self.complain(answer, &call));
+        }
+        let answer = async {
+            let (parts, body) = request.into_parts();
+            let body = self.collect(body, ANONYMOUS_BYTES_MAX).await?;
+            let request = Request::from_parts(parts, Body::new(Full::new(body)));
+            self.route(request, &call).await.inspect(|answer| self.complain(answer, &call))
+        };
+        // Another manager has found a place for it already.
+        let Some(addr) = call.stranger() else { return answer.await };
+        let place = self.anonymous.take(addr);
+        // Cancel safe: whoever asks without a certificate asks again.
+        tokio::select! {
+            answer = answer => answer,
+            () = place.lost() => Err(too_many()),
+        }
+    }
+
+    /// Tells the log who sends what is no message: no node of the swarm's does.
+    fn complain(&self, answer: &Response<Body>, call: &Call) {
+        let status = Status::from_header_map(answer.headers()).filter(|status| status.code() == Code::Internal);
+        if let Some(status) = status.filter(|_| !answer.headers().contains_key(KIND_METADATA)) {
+            // What exactly is wrong with it may be another thing each time.
+            let reason = status.message().split(':').next().unwrap_or_default();
+            call.refused(&Status::internal(reason), &self.complaints);
+        }
+    }
+
+    /// Has a request that was let in answered where it is to be.
+    async fn route(&self, mut request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
+        if call.place == Place::Here {
+            return run(self.here.clone(), request).await;
+        }
+        if !is_streamed(&call.path) {
+            return self.deliver(request, call).await;
+        }
+        let deadline = self.clock.instant() + self.timing.leader_wait();
+        match self.leader(call.passed_on, deadline).await? {
+            Leader::Here(routes) => self.answer(routes, request, call).await,
+            Leader::There(addr, _) => {
+                request.headers_mut().insert(CALLER, call.header()?);
+                let answer = self.pass_on(request, &addr, deadline).await;
+                answer.map_err(|error| match call.path == OPEN_TUNNEL {
+                    true => error.into_status(self.why_no_leader(Some(addr.as_str()))),
+                    false => error.into_status(self.why_no_session(&addr)),
+                })
+            }
+        }
+    }
+
+    /// Answers as the leader, if the caller is still what the certificate says.
+    async fn answer(&self, routes: Routes, request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
+        call.admit_now(&self.raft.view()).inspect_err(|status| call.refused(status, &self.complaints))?;
+        run(routes, request).await
+    }
+
+    /// Delivers a request of one message. Until a leader has taken it up it may be sent again, so that an election goes
+    /// unnoticed.
+    async fn deliver(&self, request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
+        let (mut parts, body) = request.into_parts();
+        let message = self.collect(body, REQUEST_BYTES_MAX).await?;
+        let deadline = self.clock.instant() + self.timing.leader_wait();
+        if !call.passed_on {
+            let name = HeaderValue::try_from(self.chance.id()).map_err(|error| Status::internal(error.to_string()))?;
+            parts.headers.insert(REQUEST_METADATA, name);
+        }
+        // Once a leader may have carried it out, no later refusal says that nothing was changed.
+        let mut touched = false;
+        loop {
+            let found = self.leader(call.passed_on, deadline).await.map_err(|status| told(status, touched))?;
+            let body = Body::new(Full::new(message.clone()));
+            let mut tried = None;
+            let answer = match found {
+                // It was sent again since, when another led, and answered perhaps.
+                Leader::Here(_) if self.is_of_another_term(&parts.headers) => {
+                    return Err(no_leader().untouched().into());
+                }
+                Leader::Here(_) if asks_for_more(&call.path, &message) => {
+                    return Err(Error::conflict(OLD_LEADER).into());
+                }
+                Leader::Here(routes) => Ok(self.answer(routes, Request::from_parts(parts.clone(), body), call).await?),
+                Leader::There(addr, term) => {
+                    parts.headers.insert(TERM, term.into());
+                    parts.headers.insert(CALLER, call.header()?);
+                    let answer = self.pass_on(Request::from_parts(parts.clone(), body), &addr, deadline).await;
+                    tried = Some(addr);
+                    parts.headers.remove(CALLER);
+                    parts.headers.remove(TERM);
+                    answer
+                }
+            };
+            // Whoever passed a request on sends it again, not who got it.
+            let again = !call.passed_on && self.clock.instant() < deadline;
+            match answer {
+                Ok(response) if again && response.headers().contains_key(UNTOUCHED_METADATA) => {}
+                // As if the answer was lost: the next leader knows by the call's name what has become of it.
+                Ok(response)
+                    if again && is_undecided(response.headers()) && Undelivered::Unknown.may_be_sent_again(call) =>
+                {
+                    touched = true;
+                }
+                Ok(mut response) => {
+                    touched |= !response.headers().contains_key(UNTOUCHED_METADATA);
+                    if is_undecided(response.headers())
+                        && let Some(words) = self.raft.hindrance()
+                    {
+                        return Err(told(Error::new(ErrorKind::NoQuorum, words).untouched().into(), touched));
+                    }
+                    // Who has led when this manager last heard of it does not know why it is still asked.
+                    if response.headers().contains_key(UNTOUCHED_METADATA)
+                        && let Some(words) = self.raft.closed_port(None)
+                    {
+                        return Err(told(Error::new(ErrorKind::NoQuorum, words).untouched().into(), touched));
+                    }
+                    if touched {
+                        response.headers_mut().remove(UNTOUCHED_METADATA);
+                    }
+                    return Ok(response);
+                }
+                Err(undelivered) if again && undelivered.may_be_sent_again(call) => {
+                    touched |= matches!(undelivered, Undelivered::Unknown);
+                }
+                Err(error) => return Err(told(error.into_status(self.why_no_leader(tried.as_deref())), touched)),
+            }
+            self.clock.sleep(self.timing.scale(100)).await;
+        }
+    }
+
+    /// Whether a manager has passed a request on to who led in another term than this one. An earlier release does not say.
+    fn is_of_another_term(&self, headers: &HeaderMap) -> bool {
+        let term = headers.get(TERM).and_then(|term| term.to_str().ok()?.parse().ok());
+        term.is_some_and(|term: u64| term != self.leadership.borrow().term)
+    }
+
+    /// A whole request. Whoever sends it must get on with it: meanwhile it is held in memory.
+    async fn collect(&self, body: Body, limit: usize) -> Result<Bytes, Status> {
+        let collected = self.clock.limit(self.timing.request(), Limited::new(body, limit).collect()).await;
+        let collected = collected.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
+        collected.map(Collected::to_bytes).map_err(|error| Status::resource_exhausted(error.to_string()))
+    }
+
+    /// Waits for a leader. A request that was passed on already is answered here or not at all.
+    async fn leader(&self, only_here: bool, deadline: Instant) -> Result<Leader, Status> {
+        let (mut leading, mut leadership) = (self.leading.clone(), self.leadership.clone());
+        let wait = async {
+            loop {
+                if let Some(routes) = leading.borrow_and_update().clone() {
+                    return Some(Leader::Here(routes));
+                }
+                let now = leadership.borrow_and_update().clone();
+                match now.leader.filter(|_| !now.leading) {
+                    // Whoever passed the request on will learn it too, and ask there.
+                    Some(_) if only_here => return None,
+                    Some(leader) => return Some(Leader::There(leader.addr, now.term)),
+                    None if self.raft.hindrance().is_some() => return None,
+                    None => {}
+                }
+                // Cancel safe: both arms only wait.
+                let changed = tokio::select! {
+                    changed = leading.changed() => changed,
+                    changed = leadership.changed() => changed,
+                };
+                changed.ok()?;
+            }
+        };
+        let left = deadline.saturating_duration_since(self.clock.instant());
+        let found = self.clock.limit(left, wait).await;
+        found.ok().flatten().ok_or_else(|| self.why_no_leader(None).untouched().into())
+    }
+
+    /// Nobody is advised to recover a swarm that only has a port closed, or one bad disk.
+    fn why_no_leader(&self, tried: Option<&str>) -> Error {
+        let words = self.raft.hindrance().or_else(|| self.raft.closed_port(tried));
+        words.map_or_else(no_leader, |words| Error::new(ErrorKind::NoQuorum, words))
+    }
+
+    /// The same for nodes. They ask again the moment that a leader dies, when it still counts as heard.
+    fn why_no_session(&self, tried: &str) -> Error {
+        let words = self.raft.closed_or_gone(tried);
+        words.map_or_else(|| self.why_no_leader(None), |words| Error::new(ErrorKind::NoQuorum, words))
+    }
+
+    /// Returns at `deadline` or later, when nothing is answered by `channel`: a leader that answers may take its time. Where no
+    /// connection comes about, each request that waits for one would have an attempt of its own, one after the other.
+    async fn stays_silent(&self, channel: Channel, deadline: Instant) {
+        let limit = self.timing.sign_of_life();
+        self.clock.sleep(deadline.saturating_duration_since(self.clock.instant() + limit)).await;
+        // A failure is the request's, too, which knows better whether it was sent.
+        while self.clock.limit(limit, is_answered(channel.clone())).await.is_ok() {
+            self.clock.sleep(self.timing.quiet()).await;
+        }
+    }
+
+    async fn pass_on(
+        &self,
+        request: Request<Body>,
+        addr: &str,
+        deadline: Instant,
+    ) -> Result<Response<Body>, Undelivered> {
+        let channel = self.peers.lane(addr, lane(request.uri().path())).map_err(|_| Undelivered::Never)?;
+        let mut leadership = self.leadership.clone();
+        let replaced = async {
+            let is_another = |now: &Leadership| now.leading || now.leader.as_ref().is_some_and(|l| l.addr != addr);
+            // Without a sender there is no raft any more either.
+            let _ = leadership.wait_for(is_another).await;
+            // If it lives, it says what became of the request.
+            self.clock.sleep(self.timing.follower()).await;
+        };
+        let silent = self.stays_silent(channel.clone(), deadline);
+        // Not cancel safe, nor meant to be: when another manager leads, the old one's answer may never come.
+        let result = tokio::select! {
+            result = channel.oneshot(request) => result,
+            () = silent => return Err(Undelivered::Unknown),
+            () = replaced => {
+                self.peers.forget(addr);
+                return Err(Undelivered::Unknown);
+            }
+        };
+        match result {
+            Ok(response) if is_unknown(response.headers()) => Ok(Status::unimplemented(OLD_LEADER).into_http()),
+            Ok(response) => Ok(response.map(Body::new)),
+            Err(error) => {
+                tracing::debug!(addr, error = %crate::error::chain(&error), "the leader cannot be reached");
+                Err(if is_unconnected(&error) { Undelivered::Never } else { Undelivered::Unknown })
+            }
+        }
+    }
+}
+
+/// A refusal to whoever has sent a request that may have been carried out before.
+fn told(mut status: Status, touched: bool) -> Status {
+    if touched {
+        status.metadata_mut().remove(UNTOUCHED_METADATA);
+    }
+    status
+}
+
+/// A request that was passed on without getting an answer.
+enum Undelivered {
+    /// It did not reach anybody.
+    Never,
+    /// It may have been carried out.
+    Unknown,
+}
+
+impl Undelivered {
+    /// What has been carried out of the control API's calls is remembered under their names.
+    fn may_be_sent_again(&self, call: &Call) -> bool {
+        matches!(self, Self::Never) || call.path.starts_with("/skep.v1.Control/")
+    }
+
+    fn into_status(self, why: Error) -> Status {
+        match self {
+            Self::Never => why.untouched().into(),
+            Self::Unknown => why.into(),
+        }
+    }
+}
+
+/// Calls whose requests go on for as long as the caller likes: the nodes' own, which try again by themselves, and tunnels.
+fn is_streamed(path: &str) -> bool {
+    path.starts_with("/skep.v1.Dispatcher/") || path.starts_with("/skep.v1.LogBroker/") || path == OPEN_TUNNEL
+}
+
+/// Whether a user asks for a change with parts of a later release, which would be left out without a word. Who only looks, and
+/// what nodes ask for by themselves, does without such parts.
+fn asks_for_more(path: &str, framed: &Bytes) -> bool {
+    match path.strip_prefix("/skep.v1.Control/").unwrap_or_default() {
+        "CreateBlob" => has_unknown::<api::CreateBlobRequest>(framed),
+        "CreateJoinToken" => has_unknown::<api::CreateJoinTokenRequest>(framed),
+        "CreateNetwork" => has_unknown::<api::CreateNetworkRequest>(framed),
+        "CreateService" => has_unknown::<api::CreateServiceRequest>(framed),
+        "RebalanceService" => has_unknown::<api::RebalanceServiceRequest>(framed),
+        "RemoveBlob" => has_unknown::<api::RemoveBlobRequest>(framed),
+        "RemoveJoinToken" => has_unknown::<api::RemoveJoinTokenRequest>(framed),
+        "RemoveNetwork" => has_unknown::<api::RemoveNetworkRequest>(framed),
+        "RemoveNode" => has_unknown::<api::RemoveNodeRequest>(framed),
+        "RemoveService" => has_unknown::<api::RemoveServiceRequest>(framed),
+        "RollBackBlob" => has_unknown::<api::RollBackBlobRequest>(framed),
+        "TryChanges" => has_unknown::<api::TryChangesRequest>(framed),
+        "UpdateBlob" => has_unknown::<api::UpdateBlobRequest>(framed),
+        "UpdateCluster" => has_unknown::<api::UpdateClusterRequest>(framed),
+        "UpdateNode" => has_unknown::<api::UpdateNodeRequest>(framed),
+        "UpdateService" => has_unknown::<api::UpdateServiceRequest>(framed),
+        _ => false,
+    }
+}
+
+/// Whether a message is shorter when it is read and written again. What is none is refused by the call itself.
+fn has_unknown<M: Message + Default>(framed: &Bytes) -> bool {
+    let message = framed.slice(PREFIX_BYTES.min(framed.len())..);
+    let length = message.len();
+    M::decode(message).is_ok_and(|known| known.encoded_len() < length)
+}
+
+/// By which connection a call is passed on.
+pub(super) fn lane(path: &str) -> Lane {
+    let read_by_somebody = ["/skep.v1.Control/ServiceLogs", "/skep.v1.Control/WatchEvents"].contains(&path);
+    if read_by_somebody || matches!(path, OPEN_TUNNEL | "/skep.v1.LogBroker/ServeTunnel") {
+        return Lane::Alone;
+    }
+    let is_output = path.starts_with("/skep.v1.LogBroker/") || path.starts_with("/skep.v1.Control/Watch");
+    if is_output { Lane::Output } else { Lane::Calls }
+}
+
+/// Whether nothing of a request can have been sent: there is no connection, or it was closed before.
+fn is_unconnected(error: &tonic::transport::Error) -> bool {
+    let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    let mut causes = causes.map(|cause| (cause.is::<tonic::ConnectError>(), cause.downcast_ref::<hyper::Error>()));
+    causes.any(|(not_made, closed)| not_made || closed.is_some_and(hyper::Error::is_canceled))
+}
+
+/// Whether a manager answers so that does not know what was called. What it cannot do has a kind.
+fn is_unknown(answer: &HeaderMap) -> bool {
+    let is_unimplemented = |status: Status| status.code() == Code::Unimplemented;
+    !answer.contains_key(KIND_METADATA) && Status::from_header_map(answer).is_some_and(is_unimplemented)
+}
+
+/// Whether a manager answers that it has found no majority for a request.
+pub(super) fn is_undecided(answer: &HeaderMap) -> bool {
+    answer.get(KIND_METADATA).is_some_and(|kind| kind.as_bytes() == ErrorKind::NoQuorum.name().as_bytes())
+}
+
+async fn run(routes: Routes, request: Request<Body>) -> Result<Response<Body>, Status> {
+    match routes.oneshot(request).await {
+        Ok(response) => Ok(response),
+        Err(never) => match never {},
+    }
+}
+
+fn no_leader() -> Error {
+    Error::new(ErrorKind::NoQuorum, NO_LEADER)
+}
+
+fn too_many() -> Status {
+    Status::resource_exhausted("too many nodes without a certificate ask at once; try again in a few seconds")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_change_by_a_user_is_looked_at_for_parts_of_a_later_release() {
+        let lines = include_str!("../../proto/control.proto").lines();
+        let service = lines.skip_while(|line| *line != "service Control {").take_while(|line| *line != "}");
+        let calls: Vec<&str> = service.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).collect();
+        assert!(calls.contains(&"CreateService"));
+        // Field 2047 is 1.
+        let later = Bytes::from_static(&[0, 0, 0, 0, 3, 0xf8, 0x7f, 1]);
+        for call in calls {
+            let path = format!("/skep.v1.Control/{call}");
+            let looks =
+                ["Get", "List", "Watch", "ServiceLogs", "SaveSnapshot"].iter().any(|verb| call.starts_with(verb));
+            let does_without = looks || call.ends_with("Attachment") || is_streamed(&path);
+            assert_eq!(asks_for_more(&path, &later), !does_without, "{call}");
+        }
+    }
+}

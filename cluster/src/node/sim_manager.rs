@@ -1,0 +1,132 @@
+//! A manager by itself, without port, worker and agent: several of them live in one thread when they are simulated.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tower::Service;
+
+use super::NodeError;
+use super::bootstrap;
+use super::manager::{Manager, Membership, Parts};
+use super::setup::addresses_of;
+use super::state::{Files, Manager as KnownManager, State};
+use crate::api::{ClusterSpec, InitRequest};
+use crate::ca::{self, Issued, NODE_VALIDITY, NodeKey, Outside, RootKey};
+use crate::env::Surroundings;
+use crate::executor::Executor;
+use crate::model::{Node, NodeAvailability, NodeDescription};
+use crate::raft::{FileSystem, RaftNode};
+use crate::store::create;
+use crate::timing::Timing;
+use crate::transport::{Caller, Managers, Peer, Peers, Tls};
+
+/// What a manager finds on its machine whenever it is started.
+#[derive(Clone)]
+pub(crate) struct Machine {
+    /// For the files that [`found`] has written.
+    pub dir: PathBuf,
+    /// For raft's.
+    pub disk: Arc<dyn FileSystem>,
+    pub peers: Arc<Peers>,
+    pub executor: Arc<dyn Executor>,
+    pub surroundings: Surroundings,
+    /// Entries between two snapshots.
+    pub snapshot_interval: u64,
+}
+
+/// Writes the files of a new swarm's managers. The first of them founds it, the others ask it to be added.
+///
+/// # Errors
+/// If a certificate cannot be made, or a file not be written.
+pub(crate) fn found(
+    managers: &[(PathBuf, Caller)],
+    spec: ClusterSpec,
+    surroundings: &Surroundings,
+) -> Result<(), NodeError> {
+    let now = surroundings.clock.now();
+    let authority = ca::new_authority(now)?;
+    let text = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
+    let root = RootKey { cert_pem: text(&authority.cert_pem), key_pem: text(&authority.key_pem) };
+    let addr = |caller: &Caller| caller.addr.map(|addr| addr.to_string()).unwrap_or_default();
+    let known = managers.iter().map(|(_, it)| KnownManager { node_id: it.node_id.to_string(), addr: addr(it) });
+    let known: Vec<KnownManager> = known.collect();
+    for (number, (dir, caller)) in managers.iter().enumerate() {
+        let key = NodeKey::generate()?;
+        let chain_pem = ca::sign_node(&root, &key.request_pem, caller, NODE_VALIDITY, now)?.into_bytes();
+        let (node_id, cluster_id) = (caller.node_id.to_string(), caller.cluster_id.clone());
+        let issued = Issued { node_id, role: caller.role, chain_pem, cluster_id };
+        let state = State::new(&issued, addresses_of("", &addr(caller), "")?, known.clone());
+        let files = Files::create(dir.clone(), &authority.cert_pem, &key, &issued.chain_pem, &state)?;
+        if number == 0 {
+            let request = InitRequest { spec: Some(spec.clone()), ..InitRequest::default() };
+            let description = NodeDescription::default();
+            let mut first = bootstrap::first_objects(caller, authority.clone(), request, description, surroundings)?;
+            let others = managers.iter().skip(1);
+            // With a description, as after their first session: the first manager could not be demoted otherwise.
+            let description = Some(NodeDescription::default());
+            let node =
+                |caller| Node { description: description.clone(), ..ca::new_node(caller, NodeAvailability::Active) };
+            first.actions.extend(others.map(|(_, it)| create(node(it))));
+            bootstrap::save(&files.bootstrap(), &files.disk_key(), &first)?;
+        }
+    }
+    Ok(())
+}
+
+/// A running one. Clones are the same.
+#[derive(Clone)]
+pub(crate) struct Lone(Arc<Manager>);
+
+impl Lone {
+    /// Starts it on its machine.
+    ///
+    /// # Errors
+    /// If its files cannot be used.
+    pub(crate) async fn start(machine: Machine) -> Result<Self, NodeError> {
+        let Machine { dir, disk, peers, executor, surroundings, snapshot_interval } = machine;
+        let (files, clock, timing) = (Files::open(dir, None)?, surroundings.clock.clone(), Timing::default());
+        let state = files.load_state()?;
+        let parts = Parts {
+            tls: Arc::new(Tls::new(files.credentials(&clock)?)),
+            managers: Arc::new(Managers::new(peers.clone(), &state.node_id, state.peers(), timing, clock.clone())),
+            outside: Outside { tls: None, machine: executor, timing, clock },
+            files,
+            state,
+            peers,
+            timing,
+            surroundings,
+            disk,
+            snapshot_interval,
+            fresh_certificate: Arc::default(),
+        };
+        Ok(Self(Manager::start(parts).await?))
+    }
+
+    /// Its raft member.
+    pub(crate) fn raft(&self) -> &Arc<RaftNode> {
+        self.0.raft()
+    }
+
+    /// Whether it was removed from Raft while it was away, and has to join as a new member. `node` is the leader's record of it.
+    pub(crate) async fn was_removed(&self, node: &Node) -> bool {
+        self.0.confirm(node.manager_status.as_ref()).await;
+        *self.0.membership().borrow() == Membership::Removed
+    }
+
+    /// What it answers to whoever has shown this certificate.
+    pub(crate) async fn answer(&self, mut request: Request<Body>, caller: Caller) -> Response<Body> {
+        let addr = caller.addr;
+        request.extensions_mut().insert(Peer { caller: Some(caller), addr, ..Peer::default() });
+        match self.0.gate().call(request).await {
+            Ok(response) => response,
+            Err(never) => match never {},
+        }
+    }
+
+    /// Stops it.
+    pub(crate) async fn stop(&self) {
+        self.0.stop().await;
+    }
+}

@@ -1,0 +1,160 @@
+//! Which services have to be looked at: those of which something has changed since, those at which something was to be done
+//! last time, and those whose time has come. Of the others nothing new can be said.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::model::{Mode, NodeAvailability, NodeId, Service, ServiceId};
+use crate::reconciler::Decision;
+use crate::store::{ServiceGroup, View};
+
+/// When each service is to be looked at again.
+#[derive(Debug, Default)]
+pub(super) struct Attention {
+    /// Where something was decided: whether it was committed, the next look shows.
+    open: BTreeSet<ServiceId>,
+    /// When it is time, nanoseconds since the epoch.
+    due_ns: BTreeMap<ServiceId, i64>,
+    by_time: BTreeSet<(i64, ServiceId)>,
+}
+
+impl Attention {
+    /// The services to look at now, of which those in `changed` are not what they were (`None`: none is).
+    pub(super) fn due(
+        &mut self,
+        view: &View,
+        now_ns: i64,
+        changed: Option<BTreeSet<ServiceId>>,
+    ) -> BTreeSet<ServiceId> {
+        let Some(mut due) = changed else {
+            *self = Self::default();
+            return view.services().keys().chain(view.services_of_tasks()).cloned().collect();
+        };
+        due.append(&mut self.open);
+        due.extend(self.by_time.iter().take_while(|(at, _)| *at <= now_ns).map(|(_, id)| id.clone()));
+        for id in &due {
+            if let Some(at) = self.due_ns.remove(id) {
+                self.by_time.remove(&(at, id.clone()));
+            }
+        }
+        due
+    }
+
+    /// This was found at a service that was due.
+    pub(super) fn looked(&mut self, id: ServiceId, found: &Decision) {
+        if let Some(at) = found.wake_at {
+            self.by_time.insert((at, id.clone()));
+            self.due_ns.insert(id.clone(), at);
+        }
+        if !found.changes.is_empty() {
+            self.open.insert(id);
+        }
+    }
+
+    /// When it is time for the next, nanoseconds since the epoch.
+    pub(super) fn next_ns(&self) -> Option<i64> {
+        self.by_time.first().map(|(at, _)| *at)
+    }
+}
+
+/// The services for which it matters that these nodes are not what they were: those that have tasks there, those that want
+/// one on every node or have volumes there, and those that leave a drained node as soon as there is another for them.
+pub(super) fn touched_by_nodes(view: &View, altered: &BTreeSet<NodeId>) -> BTreeSet<ServiceId> {
+    if altered.is_empty() {
+        return BTreeSet::new();
+    }
+    let is_drained = |availability| availability == NodeAvailability::Drain;
+    let drained = view.nodes().values().filter(|node| is_drained(node.spec.availability)).map(|node| &node.id);
+    let mut services = with_tasks_on(view, altered.iter().chain(drained));
+    let is_everywhere = |service: &Service| matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
+    let is_altered = |node: &String| altered.contains(node.as_str()) || view.rejoined_as(node).is_some();
+    let has_volumes = |service: &Service| service.volume_nodes.values().any(is_altered);
+    let others = view.services().values().filter(|service| is_everywhere(service) || has_volumes(service));
+    services.extend(others.map(|service| service.id.clone()));
+    services
+}
+
+/// The services that are started after one of these. What is gone has no name any more: it may be anybody's.
+pub(super) fn that_come_after(view: &View, services: &BTreeSet<ServiceId>) -> BTreeSet<ServiceId> {
+    let is_named =
+        |name: &str| services.iter().any(|id| view.services().get(id).is_none_or(|service| service.name() == name));
+    let comes_after = |service: &&Arc<Service>| service.spec.after.iter().any(|before| is_named(&before.service));
+    view.services_in(&ServiceGroup::Ordered).filter(comes_after).map(|service| service.id.clone()).collect()
+}
+
+/// The services that have tasks on these nodes.
+pub(super) fn with_tasks_on<'a>(view: &View, nodes: impl Iterator<Item = &'a NodeId>) -> BTreeSet<ServiceId> {
+    nodes.flat_map(|node| view.tasks_of_node(node)).map(|task| task.service_id.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{StoreAction, StoreTransaction};
+    use crate::model::{Dependency, Node, ServiceSpec, Task};
+    use crate::store::create;
+
+    fn set(ids: &[&str]) -> BTreeSet<ServiceId> {
+        ids.iter().map(|id| ServiceId::from(*id)).collect()
+    }
+
+    fn view(actions: Vec<StoreAction>) -> View {
+        let mut view = View::default();
+        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view
+    }
+
+    #[test]
+    fn a_quiet_service_is_looked_at_when_it_changes_or_its_time_has_come() {
+        let services = ["a", "b", "c"].map(|id| create(Service { id: id.into(), ..Service::default() }));
+        let (view, mut attention) = (view(services.to_vec()), Attention::default());
+        assert_eq!(attention.due(&view, 1, None), set(&["a", "b", "c"]));
+        attention.looked("a".into(), &Decision { wake_at: Some(7), ..Decision::default() });
+        attention.looked("b".into(), &Decision::default());
+        attention.looked("c".into(), &Decision { changes: vec![Vec::new()], ..Decision::default() });
+        assert_eq!(attention.next_ns(), Some(7));
+        assert_eq!(attention.due(&view, 2, Some(set(&[]))), set(&["c"]), "it had something to do");
+        assert_eq!(attention.due(&view, 6, Some(set(&["b"]))), set(&["b"]));
+        assert_eq!(attention.due(&view, 7, Some(set(&[]))), set(&["a"]));
+        assert_eq!((attention.due(&view, 8, Some(set(&[]))), attention.next_ns()), (set(&[]), None));
+    }
+
+    #[test]
+    fn a_service_matters_to_those_that_come_after_it() {
+        let service = |id: &str, after: &str| {
+            let mut service = Service { id: id.into(), ..Service::default() };
+            service.spec.annotations.name = format!("{id}-name");
+            service.spec.after = vec![Dependency { service: after.into(), ..Dependency::default() }];
+            create(service)
+        };
+        let view = view(vec![service("a", ""), service("b", "a-name"), service("c", "b-name")]);
+        assert_eq!(that_come_after(&view, &set(&["a"])), set(&["b"]));
+        assert_eq!(that_come_after(&view, &set(&["c"])), set(&[]));
+        assert_eq!(that_come_after(&view, &set(&["gone"])), set(&["a", "b", "c"]));
+    }
+
+    #[test]
+    fn a_node_matters_to_who_is_there_or_wants_to_be() {
+        let node = |id: &str, availability| {
+            let mut node = Node { id: id.into(), ..Node::default() };
+            node.spec.availability = availability;
+            create(node)
+        };
+        let task = |id: &str, node: &str| {
+            create(Task { id: id.into(), service_id: id.into(), node_id: node.into(), ..Task::default() })
+        };
+        let everywhere = ServiceSpec { mode: Mode::Global, ..ServiceSpec::default() };
+        let view = view(vec![
+            node("new", NodeAvailability::Active),
+            node("other", NodeAvailability::Active),
+            node("drained", NodeAvailability::Drain),
+            create(Service { id: "everywhere".into(), spec: everywhere, ..Service::default() }),
+            task("there", "new"),
+            task("elsewhere", "other"),
+            task("leaving", "drained"),
+        ]);
+        let altered = BTreeSet::from(["new".into()]);
+        assert_eq!(touched_by_nodes(&view, &altered), set(&["everywhere", "leaving", "there"]));
+        assert_eq!(touched_by_nodes(&view, &BTreeSet::new()), set(&[]));
+    }
+}

@@ -1,0 +1,196 @@
+//! A leader that the others cannot call gives way. Raft never notices that, as it is the leader who calls; but sessions and
+//! commands go the other way. So it has itself called back, by a new connection: firewalls keep those that there are.
+//!
+//! **It gives way only to a voter that calls a majority and is called by it**, and so has no reason to give way in turn. Who does
+//! not answer, or does not know the question, counts neither against the leader nor for a successor.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::future::join_all;
+use tokio::sync::Mutex;
+
+use super::node::{Member, RaftNode};
+use super::types::RaftId;
+use crate::api::ReachRequest;
+use crate::api::raft_membership_client::RaftMembershipClient;
+use crate::transport::{Lane, is_answered};
+
+/// Between two looks, in milliseconds before they are scaled, as those that follow.
+const PAUSE_MS: u64 = 3000;
+/// Between the failure of one member and the attempt of all.
+const AGAIN_MS: u64 = 500;
+/// After the port was closed, that is taken to be why nodes are silent.
+const EXCUSE_MS: u64 = 5000;
+/// After a leader has tried to give way, or found nobody for it.
+const REST_MS: u64 = 30_000;
+
+/// Whom each voter that has answered can call.
+type Reached = BTreeMap<RaftId, Vec<RaftId>>;
+
+/// A manager's port, as the others see it while it leads.
+pub(crate) struct Port {
+    raft: Arc<RaftNode>,
+    /// Held during a look.
+    until: Mutex<Until>,
+}
+
+#[derive(Default)]
+struct Until {
+    excuse: Option<Instant>,
+    rest: Option<Instant>,
+}
+
+impl Port {
+    /// One for all terms of this member.
+    pub(crate) fn new(raft: Arc<RaftNode>) -> Self {
+        Self { raft, until: Mutex::default() }
+    }
+
+    /// Looks again and again, for as long as it is polled.
+    pub(crate) async fn watch(&self) {
+        loop {
+            self.pause(PAUSE_MS).await;
+            self.look().await;
+        }
+    }
+
+    /// Gives way if that is called for. Returns whether silent nodes are to get their time anew: they could not call this
+    /// manager, and now they can, or another.
+    pub(crate) async fn look(&self) -> bool {
+        let mut until = self.until.lock().await;
+        if self.raft.leads() && until.rest <= Some(self.now()) && self.examine(&mut until).await {
+            until.excuse = Some(self.after(EXCUSE_MS));
+        }
+        !self.raft.leads() || until.excuse > Some(self.now())
+    }
+
+    /// Whether the port was closed, and has opened since or the leadership was offered to another.
+    async fn examine(&self, until: &mut Until) -> bool {
+        let (raft, own) = (&self.raft, self.raft.id);
+        let voters: Vec<Member> = raft.members().into_iter().filter(|member| member.voter).collect();
+        let Some(witness) = self.witness(&voters).await else { return false };
+        self.pause(AGAIN_MS).await;
+        let ids: Vec<RaftId> = voters.iter().map(|voter| voter.raft_id).collect();
+        let asked: Vec<_> = voters.iter().map(|voter| self.ask(voter, &ids)).collect();
+        let answers = join_all(asked).await;
+        let reached: Reached = ids.iter().zip(answers).filter_map(|(id, answer)| Some((*id, answer?))).collect();
+        if !raft.leads() || !is_shut_out(own, ids.len(), &reached) {
+            return calls(&reached, witness, own);
+        }
+        until.rest = Some(self.after(REST_MS));
+        let successor =
+            raft.furthest(voters.iter().filter(|voter| can_succeed(voter.raft_id, own, ids.len(), &reached)));
+        tracing::warn!(
+            addr = raft.settings.addr.as_str(),
+            successor = successor.map_or("none", |successor| successor.addr.as_str()),
+            "most managers cannot connect to this one, which leads: open its port in the firewall"
+        );
+        let Some(successor) = successor else { return false };
+        if let Err(error) = raft.hand_over_to(successor).await {
+            tracing::warn!(%error, "no other manager has taken over");
+        }
+        true
+    }
+
+    /// The first voter that says whether it can call this one, if it cannot.
+    async fn witness(&self, voters: &[Member]) -> Option<RaftId> {
+        // The other of two could not lead without calling this one.
+        if voters.len() < 3 {
+            return None;
+        }
+        let own = self.raft.id;
+        for voter in voters {
+            // The tasks of a dead node wait for this: who may have died is not asked.
+            if voter.raft_id != own
+                && self.raft.has_answered(voter.raft_id, self.raft.settings.timing.follower())
+                && let Some(reached) = self.ask(voter, &[own]).await
+            {
+                return reached.is_empty().then_some(voter.raft_id);
+            }
+        }
+        None
+    }
+
+    /// Which of `ids` a voter can call, if it says.
+    async fn ask(&self, voter: &Member, ids: &[RaftId]) -> Option<Vec<RaftId>> {
+        if voter.raft_id == self.raft.id {
+            return Some(self.raft.reach(ids).await);
+        }
+        let settings = &self.raft.settings;
+        let channel = settings.peers.channel(&voter.addr).ok()?;
+        let mut client = RaftMembershipClient::new(channel);
+        let asking = client.reach(ReachRequest { raft_ids: ids.to_vec() });
+        let answer = self.raft.limit(settings.timing.reach() + settings.timing.follower(), asking).await;
+        Some(answer.ok()?.ok()?.into_inner().raft_ids)
+    }
+
+    fn now(&self) -> Instant {
+        self.raft.settings.surroundings.clock.instant()
+    }
+
+    fn after(&self, ms: u64) -> Instant {
+        self.now() + self.raft.settings.timing.scale(ms)
+    }
+
+    async fn pause(&self, ms: u64) {
+        self.raft.settings.surroundings.clock.sleep(self.raft.settings.timing.scale(ms)).await;
+    }
+}
+
+impl RaftNode {
+    /// Which of these members answer this one by a new connection. Itself always.
+    pub(super) async fn reach(&self, ids: &[RaftId]) -> Vec<RaftId> {
+        let mut members = self.members();
+        members.retain(|member| ids.contains(&member.raft_id));
+        let asked: Vec<_> = members.iter().map(|member| self.call_anew(member)).collect();
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn call_anew(&self, member: &Member) -> Option<RaftId> {
+        if member.raft_id == self.id {
+            return Some(self.id);
+        }
+        let channel = self.settings.peers.lane(&member.addr, Lane::Alone).ok()?;
+        self.limit(self.settings.timing.reach(), is_answered(channel)).await.ok()?.then_some(member.raft_id)
+    }
+}
+
+fn calls(reached: &Reached, from: RaftId, to: RaftId) -> bool {
+    reached.get(&from).is_some_and(|ids| ids.contains(&to))
+}
+
+/// Whether most of so many voters say that they cannot call the leader.
+fn is_shut_out(leader: RaftId, voters: usize, reached: &Reached) -> bool {
+    reached.values().filter(|ids| !ids.contains(&leader)).count() * 2 > voters
+}
+
+/// The leader, too, must have called it: one that is merely too busy to take a connection in time makes none either.
+fn can_succeed(id: RaftId, leader: RaftId, voters: usize, reached: &Reached) -> bool {
+    let in_touch = reached.keys().filter(|other| calls(reached, id, **other) && calls(reached, **other, id));
+    calls(reached, leader, id) && in_touch.count() * 2 > voters
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Who may follow the first of three, where each calls those with these digits.
+    fn successors(said: &[&str]) -> Vec<RaftId> {
+        let ids = said.iter().map(|digits| digits.bytes().map(|digit| u64::from(digit - b'0')).collect::<Vec<_>>());
+        let reached: Reached = (1..).zip(ids).collect();
+        (1..=3).filter(|id| is_shut_out(1, 3, &reached) && can_succeed(*id, 1, 3, &reached)).collect()
+    }
+
+    #[test]
+    fn a_leader_gives_way_only_to_who_is_better_off() {
+        assert_eq!(successors(&["123", "23", "23"]), [2, 3]);
+        assert!(successors(&["123", "23", "123"]).is_empty(), "one can call it");
+        assert!(successors(&["123", "23"]).is_empty(), "one is gone, or of an earlier release");
+        assert!(successors(&["1", "23", "23"]).is_empty(), "it is busy");
+        assert!(successors(&["1", "2", "3"]).is_empty(), "all ports are closed");
+        assert!(successors(&["13", "23", "3"]).is_empty(), "two are");
+        assert!(successors(&["123", "2", "3"]).is_empty(), "the others cannot call out");
+    }
+}

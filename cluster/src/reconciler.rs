@@ -1,0 +1,296 @@
+//! What a brain is, and the one loop that runs any of them on the leader.
+//!
+//! A [`Brain`] decides from a [`View`] and a time, and does nothing else. [`run_brain`] does the rest: it waits for a
+//! commit (or for the time that the brain named), lets commits settle, asks the brain, and proposes what it answers. The
+//! first commits after a pause, or after a change of a service, are answered at once: somebody waits for them.
+//! After a conflict it asks again with the newest view, so a brain never has to know that others write too.
+//!
+//! A brain may remember at what it need not look again before something changes there ([`crate::store::Reader`]).
+//! **Invariant:** nothing that it keeps between calls matters to its decisions: a new leader's, which starts with nothing,
+//! decides the same.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use skep_common::duration::nanoseconds;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
+
+use crate::api::{self, Object, StoreAction, StoreTransaction, object, store_action};
+use crate::env::{Clock, Surroundings};
+use crate::error::chain;
+use crate::store::{Haste, Packed, ProposeError, Store, TRANSACTION_ACTIONS_MAX, Turn, View, packed};
+
+/// A clock that gains so much between two decisions was set.
+const CLOCK_SET: Duration = Duration::from_secs(1);
+
+/// While commits settle, it is looked so often in the quiet time whether there was another: thousands a second wake nobody.
+const LOOKS: u32 = 5;
+
+/// Source of ids for new objects; random in production, counted under test.
+pub(crate) type IdSource<'a> = &'a mut dyn FnMut() -> String;
+
+/// What a brain wants changed, and when it wants to be asked again if nothing happens before.
+#[derive(Debug, Default)]
+pub(crate) struct Decision {
+    /// Units that are each applied wholly or not at all, none longer than [`TRANSACTION_ACTIONS_MAX`].
+    pub changes: Vec<Vec<StoreAction>>,
+    /// Nanoseconds since the epoch; `None`: only when something changes.
+    pub wake_at: Option<i64>,
+}
+
+impl Decision {
+    /// Adds what was decided of another part.
+    pub(crate) fn join(&mut self, other: Self) {
+        self.changes.extend(other.changes);
+        other.wake_at.into_iter().for_each(|time_ns| self.wake(time_ns));
+    }
+
+    /// Adds a unit of one action.
+    pub(crate) fn change(&mut self, action: StoreAction) {
+        self.changes.push(vec![action]);
+    }
+
+    /// Asks to be called at `time_ns` at the latest.
+    pub(crate) fn wake(&mut self, time_ns: i64) {
+        self.wake_at = Some(self.wake_at.map_or(time_ns, |at| at.min(time_ns)));
+    }
+}
+
+/// Decides over one aspect of the swarm.
+pub(crate) trait Brain: Send + 'static {
+    /// For the log.
+    fn name(&self) -> &'static str;
+
+    /// The changes that `view` calls for at `now_ns`. Without effect on anything; the same for the same input but for new ids.
+    fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision;
+
+    /// The wall clock is ahead of the time that has passed since the last decision: it was set, or the machine has slept.
+    fn clock_was_set(&mut self, _now_ns: i64) {}
+
+    /// Held while it decides and its decision is committed, if others give out the same things.
+    fn turn(&self) -> Option<&Turn> {
+        None
+    }
+}
+
+/// Timing of [`run_brain`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pace {
+    /// Quiet time after a commit before deciding.
+    pub debounce: Duration,
+    /// Decide at the latest so long after the first commit.
+    pub debounce_max: Duration,
+    /// So many changes after a pause, or a change of a service, are decided without waiting for others.
+    pub at_once: usize,
+    /// What counts as a pause.
+    pub pause: Duration,
+    /// Pause after a conflict.
+    pub again: Duration,
+    /// Pause after a proposal that was refused for another reason.
+    pub retry: Duration,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self {
+            debounce: Duration::from_millis(50),
+            debounce_max: Duration::from_secs(1),
+            at_once: 8,
+            pause: Duration::from_millis(500),
+            again: Duration::from_millis(5),
+            retry: Duration::from_millis(500),
+        }
+    }
+}
+
+/// Runs `brain` until `cancel` (given when this manager no longer leads), or until the store stops.
+pub(crate) async fn run_brain(
+    brain: impl Brain,
+    store: Arc<dyn Store>,
+    surroundings: Surroundings,
+    pace: Pace,
+    cancel: CancellationToken,
+) {
+    let span = tracing::info_span!("brain", brain.name = brain.name());
+    turn(brain, store, surroundings, pace, cancel).instrument(span).await;
+}
+
+async fn turn(
+    mut brain: impl Brain,
+    store: Arc<dyn Store>,
+    surroundings: Surroundings,
+    pace: Pace,
+    cancel: CancellationToken,
+) {
+    let Surroundings { clock, chance, measures, .. } = &surroundings;
+    let mut watch = store.watch();
+    let mut last = (clock.instant(), clock.now_ns());
+    let mut pack = TRANSACTION_ACTIONS_MAX;
+    let mut haste = Haste::new(pace.at_once);
+    loop {
+        let turn = match brain.turn() {
+            Some(turn) => Some(turn.clone().lock_owned().await),
+            None => None,
+        };
+        watch.mark_unchanged();
+        let (view, begun, now_ns) = (store.view(), clock.instant(), clock.now_ns());
+        let passed = begun.saturating_duration_since(last.0) + CLOCK_SET;
+        if now_ns.saturating_sub(last.1) > nanoseconds(passed) {
+            tracing::warn!("this machine's clock was set forward, or it has slept");
+            brain.clock_was_set(now_ns);
+        }
+        last = (begun, now_ns);
+        let chance = chance.clone();
+        let decided = surroundings.aside(move || (brain.decide(&view, now_ns, &mut || chance.id()), brain));
+        let Ok((decision, returned)) = decided.await else { return };
+        brain = returned;
+        let took = clock.instant().saturating_duration_since(begun);
+        measures.decided(brain.name(), took);
+        if took >= pace.debounce {
+            // In a large swarm a decision costs more than the wait.
+            haste.give_up();
+        }
+        let wake_at = decision.wake_at;
+        // Cancel safe: whoever leads next waits for what is on its way.
+        let outcome = tokio::select! {
+            () = cancel.cancelled() => return,
+            outcome = commit(store.as_ref(), decision, pack, &surroundings, pace) => outcome,
+        };
+        drop(turn);
+        match outcome {
+            Outcome::Done => pack = TRANSACTION_ACTIONS_MAX,
+            Outcome::Smaller => {
+                // Smaller transactions meet fewer concurrent writers, and fit in the end, so that this ends.
+                pack = (pack / 2).max(1);
+                tokio::select! {
+                    () = cancel.cancelled() => return,
+                    () = clock.sleep(pace.again) => continue,
+                }
+            }
+            Outcome::Retry => {
+                tokio::select! {
+                    () = cancel.cancelled() => return,
+                    () = clock.sleep(pace.retry) => continue,
+                }
+            }
+            Outcome::Stop => return,
+        }
+        let quiet_since = clock.instant();
+        let timer = wake_at.map(|at| UNIX_EPOCH + Duration::from_nanos(at.max(0).unsigned_abs()));
+        // A clock that is set back meanwhile shows that time much later, and a quiet swarm has no commit that would tell.
+        let wait = wake_at.map(|at| Duration::from_nanos(at.saturating_sub(now_ns).max(0).unsigned_abs()));
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            changed = watch.changed() => if changed.is_err() { return },
+            () = clock.sleep_until(timer.unwrap_or(UNIX_EPOCH)), if timer.is_some() => continue,
+            () = clock.sleep(wait.unwrap_or_default()), if wait.is_some() => continue,
+        }
+        let has_paused = clock.instant().saturating_duration_since(quiet_since) >= pace.pause;
+        if !haste.takes(&watch.borrow(), clock.instant(), has_paused) {
+            // Cancel safe: both arms only wait.
+            tokio::select! {
+                biased;
+                () = cancel.cancelled() => return,
+                () = settle(&mut watch, &mut haste, clock.as_ref(), pace) => {}
+            }
+        }
+    }
+}
+
+/// Waits until commits pause, or something is urgent.
+async fn settle(watch: &mut tokio::sync::watch::Receiver<Arc<View>>, haste: &mut Haste, clock: &dyn Clock, pace: Pace) {
+    let latest = clock.instant() + pace.debounce_max;
+    loop {
+        let quiet = pace.debounce.min(latest.saturating_duration_since(clock.instant()));
+        let next = async {
+            clock.sleep(pace.debounce / LOOKS).await;
+            watch.changed().await
+        };
+        tokio::select! {
+            biased;
+            () = clock.sleep(quiet) => return,
+            // The caller finds the store gone, too.
+            changed = next => if changed.is_err() { return },
+        }
+        if haste.arises(&watch.borrow(), clock.instant()) {
+            return;
+        }
+    }
+}
+
+enum Outcome {
+    Done,
+    /// In parts, please.
+    Smaller,
+    Retry,
+    Stop,
+}
+
+/// The tasks that are made or changed, with the state that they get.
+fn tasks_in(actions: &[StoreAction]) -> Vec<(String, api::TaskState)> {
+    let task = |action: &StoreAction| match action.action.as_ref()? {
+        store_action::Action::Create(Object { object: Some(object::Object::Task(task)) })
+        | store_action::Action::Update(Object { object: Some(object::Object::Task(task)) }) => {
+            let state = task.status.as_ref().map_or(api::TaskState::New, api::TaskStatus::state);
+            Some((task.id.clone(), state))
+        }
+        _ => None,
+    };
+    actions.iter().filter_map(task).collect()
+}
+
+/// Submits until it is known what has become of it: whoever decides anew before that may have both carried out.
+async fn settled(
+    store: &dyn Store,
+    transaction: StoreTransaction,
+    clock: &dyn Clock,
+    pause: Duration,
+) -> Result<u64, ProposeError> {
+    loop {
+        match store.submit(transaction.clone()).await {
+            Err(error @ ProposeError::NoQuorum) => tracing::warn!(error = chain(&error), "decision not committed yet"),
+            settled => return settled,
+        }
+        clock.sleep(pause).await;
+    }
+}
+
+async fn commit(store: &dyn Store, decision: Decision, pack: usize, given: &Surroundings, pace: Pace) -> Outcome {
+    for Packed { actions, units } in packed(decision.changes, pack) {
+        let count = actions.len();
+        let tasks = if tracing::enabled!(tracing::Level::DEBUG) { tasks_in(&actions) } else { Vec::new() };
+        let transaction = StoreTransaction { actions, request_id: given.chance.id(), ..StoreTransaction::default() };
+        match settled(store, transaction, given.clock.as_ref(), pace.retry).await {
+            Ok(version) => {
+                tracing::debug!(count, version, "committed");
+                for (id, state) in tasks {
+                    let _task = tracing::debug_span!("task", task.id = %id).entered();
+                    tracing::debug!(state = state.as_str_name(), "decided");
+                }
+            }
+            Err(ProposeError::Conflict(error)) => {
+                tracing::debug!(error = chain(&error), "deciding again");
+                return Outcome::Smaller;
+            }
+            Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if units > 1 => return Outcome::Smaller,
+            // Nothing that is decided here will make it fit, and the others must not wait for it.
+            Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) => {
+                tracing::error!(count, error = chain(&error), "left out a decision");
+            }
+            Err(error @ (ProposeError::NoQuorum | ProposeError::NotLeader { .. } | ProposeError::Full(_))) => {
+                tracing::warn!(error = chain(&error), "decision not committed");
+                return Outcome::Retry;
+            }
+            Err(error @ ProposeError::Stopped(_)) => {
+                tracing::info!(error = chain(&error), "stopping");
+                return Outcome::Stop;
+            }
+        }
+    }
+    Outcome::Done
+}
+
+#[cfg(test)]
+#[path = "reconciler_tests.rs"]
+mod tests;

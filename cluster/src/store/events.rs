@@ -1,0 +1,250 @@
+//! What events tell of a committed transaction: the same at every manager, so that who follows them can go on with
+//! another.
+//!
+//! Not what keeps the swarm going (addresses, counters, what nodes report within a state), but what a user did, and what
+//! became of it.
+
+use std::sync::Arc;
+
+use super::change_log::ObjectId;
+use super::view::View;
+use crate::api::object_facts::Object;
+use crate::api::{NetworkFacts, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent, TaskFacts};
+use crate::model::{Blob, BlobKind, Mode, Network, Node, Service, Task, TaskState};
+
+/// An object of which events tell.
+pub(super) enum Told {
+    Service(Arc<Service>),
+    Node(Arc<Node>),
+    Network(Arc<Network>),
+    Blob(Arc<Blob>),
+    Task(Arc<Task>),
+}
+
+impl Told {
+    /// The object, if it is there for its users.
+    pub(super) fn find(view: &View, id: &ObjectId) -> Option<Self> {
+        match id {
+            ObjectId::Service(id) => {
+                view.services().get(id).filter(|it| !it.pending_delete).cloned().map(Self::Service)
+            }
+            ObjectId::Node(id) => view.nodes().get(id).cloned().map(Self::Node),
+            ObjectId::Network(id) => {
+                view.networks().get(id).filter(|it| !it.pending_delete).cloned().map(Self::Network)
+            }
+            ObjectId::Blob(id) => view.blobs().get(id).filter(|it| it.kind != BlobKind::Login).cloned().map(Self::Blob),
+            ObjectId::Task(id) => view.tasks().get(id).cloned().map(Self::Task),
+            ObjectId::Cluster | ObjectId::Attachment(_) => None,
+        }
+    }
+
+    /// Whether the change from `before` is worth an event.
+    fn is_news(&self, before: &Self) -> bool {
+        match (before, self) {
+            (Self::Service(before), Self::Service(now)) => before.spec != now.spec || facts(before) != facts(now),
+            (Self::Node(before), Self::Node(now)) => before.spec != now.spec || node_facts(before) != node_facts(now),
+            (Self::Network(before), Self::Network(now)) => before.spec != now.spec,
+            (Self::Blob(before), Self::Blob(now)) => before.version != now.version,
+            (Self::Task(before), Self::Task(now)) => {
+                before.state() != now.state() || container(before) != container(now)
+            }
+            _ => false,
+        }
+    }
+
+    fn facts(&self) -> ObjectFacts {
+        let (name, object) = match self {
+            Self::Service(service) => (service.name(), Object::Service(facts(service))),
+            Self::Node(node) => (node_name(node), Object::Node(node_facts(node))),
+            Self::Network(network) => (network.name(), Object::Network(NetworkFacts {})),
+            Self::Blob(blob) => (blob.name(), Object::Blob(blob.kind.into())),
+            Self::Task(task) => (task.name(), Object::Task(task_facts(task))),
+        };
+        ObjectFacts { name: name.to_owned(), object: Some(object) }
+    }
+}
+
+/// What is to be told of an object that was `before` and is `now`.
+pub(super) fn event(id: &ObjectId, before: Option<&Told>, now: Option<&Told>, time_ns: i64) -> Option<SwarmEvent> {
+    let is_news = match (before, now) {
+        (Some(before), Some(now)) => now.is_news(before),
+        // A task that has ended is forgotten some time.
+        (Some(Told::Task(_)), None) | (None, None) => false,
+        (Some(_), None) | (None, Some(_)) => true,
+    };
+    let id = match id {
+        ObjectId::Service(id) => id.to_string(),
+        ObjectId::Node(id) => id.to_string(),
+        ObjectId::Network(id) => id.to_string(),
+        ObjectId::Blob(id) => id.to_string(),
+        ObjectId::Task(id) => id.to_string(),
+        ObjectId::Cluster | ObjectId::Attachment(_) => return None,
+    };
+    is_news.then(|| {
+        let (before, now) = (before.map(Told::facts), now.map(Told::facts));
+        SwarmEvent { id, time_ns, before, now, converged_after_ns: None }
+    })
+}
+
+/// Whether it happened to a task.
+pub(super) fn is_of_task(event: &SwarmEvent) -> bool {
+    matches!(event.now, Some(ObjectFacts { object: Some(Object::Task(_)), .. }))
+}
+
+/// What is known of a task's past where the events of it are not: that it ran, and what it is now.
+pub(crate) fn remembered(task: &Arc<Task>) -> Vec<SwarmEvent> {
+    let now = Told::Task(task.clone()).facts();
+    let in_state = |state: TaskState| {
+        let mut facts = now.clone();
+        if let Some(Object::Task(task)) = &mut facts.object {
+            task.set_state(state);
+        }
+        facts
+    };
+    let id = || task.id.to_string();
+    let ran_at = Some(task.status.running_at_ns).filter(|time_ns| *time_ns != 0);
+    let at = |time_ns, before, now| SwarmEvent { id: id(), time_ns, before, now: Some(now), converged_after_ns: None };
+    let ran = ran_at.map(|time_ns| at(time_ns, None, in_state(TaskState::Running)));
+    let before = ran_at.map(|_| in_state(TaskState::Running));
+    let is_over = task.state() != TaskState::Running;
+    let state = is_over.then(|| at(task.applied_at_ns(), before, now.clone()));
+    ran.into_iter().chain(state).collect()
+}
+
+/// A service has got there: all of its tasks run as it says, so long after they had to begin.
+pub(crate) fn converged(service: &Arc<Service>, time_ns: i64, after_ns: i64) -> SwarmEvent {
+    let now = Some(Told::Service(service.clone()).facts());
+    SwarmEvent { id: service.id.to_string(), time_ns, before: now.clone(), now, converged_after_ns: Some(after_ns) }
+}
+
+fn container(task: &Task) -> Option<&str> {
+    task.status.container.as_ref().map(|container| container.container_id.as_str())
+}
+
+fn facts(service: &Service) -> ServiceFacts {
+    ServiceFacts {
+        image: service.spec.task.container.image.clone(),
+        replicas: match service.spec.mode {
+            Mode::Replicated(replicas) => Some(service.scaled(replicas)),
+            Mode::Global | Mode::ReplicatedJob(_) | Mode::GlobalJob => None,
+        },
+        update_state: service.update_status.as_ref().map(|status| status.state).unwrap_or_default().into(),
+    }
+}
+
+/// As the user calls it, or its machine.
+fn node_name(node: &Node) -> &str {
+    match node.spec.annotations.name.as_str() {
+        "" => node.hostname(),
+        name => name,
+    }
+}
+
+fn node_facts(node: &Node) -> NodeFacts {
+    NodeFacts { availability: node.spec.availability.into(), role: node.role.into(), state: node.status.state.into() }
+}
+
+fn task_facts(task: &Task) -> TaskFacts {
+    TaskFacts {
+        service_id: task.service_id.to_string(),
+        service_name: task.service_annotations.name.clone(),
+        node_id: task.node_id.to_string(),
+        // Whoever tells it to somebody looks it up.
+        node_name: String::new(),
+        image: task.spec.container.image.clone(),
+        state: task.state().into(),
+        container: task.status.container.clone(),
+        err: task.status.err.clone(),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
+    use crate::model::{Autoscale, AutoscaleStatus, JobStatus, ServiceSpec, TaskStatus};
+    use crate::store::{create, remove, update};
+
+    /// What is told of each transaction: the names of the objects before and after it.
+    #[derive(Default)]
+    struct Swarm(View);
+
+    impl Swarm {
+        fn commit(&mut self, actions: Vec<StoreAction>) -> Vec<(Option<String>, Option<String>)> {
+            let version = self.0.version();
+            let transaction = StoreTransaction { actions, time_ns: 7, ..StoreTransaction::default() };
+            self.0.apply(&transaction, version + 1).unwrap();
+            let tables = [self.0.events(), self.0.task_events()];
+            let told = tables.into_iter().flat_map(|table| table.since(version).unwrap());
+            let name = |facts: &Option<ObjectFacts>| facts.as_ref().map(|facts| facts.name.clone());
+            told.map(|event| (name(&event.before), name(&event.now))).collect()
+        }
+
+        fn service(&self) -> Service {
+            (*self.0.services()["s"]).clone()
+        }
+    }
+
+    fn said(before: &str, now: &str) -> Vec<(Option<String>, Option<String>)> {
+        let name = |name: &str| Some(name.to_owned()).filter(|name| !name.is_empty());
+        vec![(name(before), name(now))]
+    }
+
+    #[test]
+    fn events_tell_what_was_done_and_not_what_keeps_the_swarm_going() {
+        let mut swarm = Swarm::default();
+        let mut spec = ServiceSpec::default();
+        spec.annotations.name = "web".into();
+        assert_eq!(swarm.commit(vec![create(Service { id: "s".into(), spec, ..Service::default() })]), said("", "web"));
+        let counted = Service { job_status: Some(JobStatus::default()), ..swarm.service() };
+        assert!(swarm.commit(vec![update(counted)]).is_empty());
+        let mut scaled = swarm.service();
+        scaled.spec.mode = Mode::Replicated(3);
+        let again = Service { allocation_error: "none".into(), ..scaled.clone() };
+        assert_eq!(swarm.commit(vec![update(scaled), update(again)]), said("web", "web"), "once for both");
+        let leaving = Service { pending_delete: true, ..swarm.service() };
+        assert_eq!(swarm.commit(vec![update(leaving)]), said("web", ""));
+        assert!(swarm.commit(vec![remove(ObjectKind::Service, "s")]).is_empty());
+        let login = Blob { id: "b".into(), kind: BlobKind::Login, ..Blob::default() };
+        assert!(swarm.commit(vec![create(login)]).is_empty());
+    }
+
+    #[test]
+    fn a_task_is_told_of_by_its_states_and_remembered_when_the_events_are_not() {
+        let mut swarm = Swarm::default();
+        let mut task = Task { id: "t".into(), ..Task::default() };
+        task.annotations.name = "web.1.t".into();
+        assert_eq!(swarm.commit(vec![create(task)]), said("", "web.1.t"));
+        let read = |swarm: &Swarm| (*swarm.0.tasks()["t"]).clone();
+        let waits = Task { waits_for: "db".into(), ..read(&swarm) };
+        assert!(swarm.commit(vec![update(waits)]).is_empty());
+        for (state, time_ns) in [(TaskState::Running, 8), (TaskState::Failed, 9)] {
+            let status: TaskStatus = read(&swarm).status.advance(state, "", time_ns).unwrap();
+            assert_eq!(swarm.commit(vec![update(Task { status, ..read(&swarm) })]), said("web.1.t", "web.1.t"));
+        }
+        let restored = View::from_snapshot(swarm.0.snapshot());
+        assert!(restored.task_events().since(1).is_none() && restored.task_events().all().next().is_none());
+        let state = |facts: &Option<ObjectFacts>| match facts.as_ref()?.object.as_ref()? {
+            Object::Task(task) => Some(task.state()),
+            _ => None,
+        };
+        let past = remembered(&restored.tasks()["t"]);
+        let past: Vec<_> = past.iter().map(|event| (event.time_ns, state(&event.before), state(&event.now))).collect();
+        let running = Some(TaskState::Running);
+        assert_eq!(past, [(8, None, running), (9, running, Some(TaskState::Failed))]);
+    }
+
+    #[test]
+    fn a_service_that_follows_its_load_is_told_of_when_it_gets_more_tasks() {
+        let mut swarm = Swarm::default();
+        let autoscale = Some(Autoscale { min_replicas: 1, max_replicas: 5, ..Autoscale::default() });
+        let spec = ServiceSpec { autoscale, mode: Mode::Replicated(1), ..ServiceSpec::default() };
+        swarm.commit(vec![create(Service { id: "s".into(), spec, ..Service::default() })]);
+        for (replicas, events) in [(1, 0), (2, 1)] {
+            let autoscale = Some(AutoscaleStatus { replicas, ..AutoscaleStatus::default() });
+            let measured = Service { autoscale, ..swarm.service() };
+            assert_eq!(swarm.commit(vec![update(measured)]).len(), events);
+        }
+    }
+}

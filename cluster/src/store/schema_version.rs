@@ -1,0 +1,284 @@
+//! What of the swarm's state every manager knows, while one after the other gets a new release.
+//!
+//! Who does not know a part of the state stops there, or leaves it out, as the first release does. So a
+//! leader writes nothing that is newer than the level in the cluster object, which is raised once all managers have said
+//! that they know more. Until then what only serves the managers themselves is left out, as an earlier release does without
+//! it, and **everything else that is newer is refused whole**: nobody gets a part of what was asked for.
+
+use prost::Message as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
+
+use super::change_log::ObjectId;
+use super::{View, create};
+use crate::api::{Object, StoreAction, StoreTransaction, object, store_action};
+use crate::model::{Placement, Task, TaskSpec};
+
+include!(concat!(env!("OUT_DIR"), "/levels.rs"));
+
+/// What nobody has asked for, and may be missing for a while: it is as if an earlier release led.
+const SPARED: [&str; 19] = [
+    "StoreTransaction.request_id",
+    "StoreTransaction.answer",
+    "StoreTransaction.also",
+    "Cluster.longest_cert_expiry_ns",
+    "Node.authority",
+    "Node.network_report",
+    "ManagerStatus.trouble",
+    "Resources.named",
+    "UpdateStatus.since_version",
+    "ContainerStatus.oom_killed",
+    "ContainerStatus.health",
+    "NodeDescription.keeps_source",
+    "NodeDescription.underlay_mtu",
+    "NodeDescription.routes",
+    "NodeDescription.taken_vnis",
+    "NodeDescription.level",
+    "Task.waiting_since_ns",
+    "Task.made_at_version",
+    "Task.failures",
+];
+
+struct Message {
+    name: &'static str,
+    fields: &'static [Field],
+}
+
+struct Field {
+    number: u32,
+    name: &'static str,
+    /// The first level that has it.
+    since: u32,
+    kind: Kind,
+}
+
+enum Kind {
+    Value,
+    /// Its place among the messages.
+    Message(usize),
+    /// Each value with the first level that has it.
+    Enum(&'static [(i32, u32)]),
+}
+
+impl Message {
+    fn part(&self, field: &Field) -> String {
+        format!("{}.{}", self.name, field.name)
+    }
+}
+
+/// Something that not all managers know yet.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{part} has to wait until every manager runs a release of skep that knows it: upgrade the others, or remove those that \
+     are gone (node rm)"
+)]
+pub(crate) struct NotYet {
+    /// MESSAGE.FIELD of the protocol.
+    part: String,
+}
+
+/// The level that the state has at present. A swarm that is being founded has the highest.
+pub(crate) fn level_of(view: &View) -> u32 {
+    view.cluster().map_or(LEVEL, |cluster| cluster.level.min(LEVEL))
+}
+
+/// Whether everybody knows what these actions write, where the state has that level.
+///
+/// # Errors
+/// The first part that somebody may not know.
+pub(crate) fn check(level: u32, actions: &[StoreAction]) -> Result<(), NotYet> {
+    if level == LEVEL {
+        return Ok(());
+    }
+    let transaction = StoreTransaction { actions: actions.to_vec(), ..StoreTransaction::default() };
+    reduced(&transaction, level).map(|_| ())
+}
+
+/// Of each earlier level, the first part of a task that an agent of it would leave out. Of the placement and the restart policy
+/// it needs to know nothing.
+pub(crate) fn left_out(spec: &TaskSpec) -> Vec<Option<String>> {
+    let spec = TaskSpec { restart: None, placement: Placement::default(), ..spec.clone() };
+    // Agents knew the field before they had a use for it.
+    let has_options = spec.networks.iter().any(|network| !network.driver_opts.is_empty());
+    let options = has_options.then(|| "NetworkAttachmentSpec.driver_opts".to_owned());
+    let actions = [create(Task { spec, ..Task::default() })];
+    let newer = |level| check(level, &actions).err().map(|newer| newer.part);
+    (0..LEVEL).map(|level| newer(level).or_else(|| options.clone().filter(|_| level == 0))).collect()
+}
+
+/// Whether everybody knows `part`, which has no field of its own by which it could be told, and is there since a level.
+///
+/// # Errors
+/// Somebody may not know it.
+pub(crate) fn check_since(view: &View, since: u32, part: &str) -> Result<(), NotYet> {
+    if level_of(view) >= since { Ok(()) } else { Err(NotYet { part: part.to_owned() }) }
+}
+
+/// The transaction as every manager knows it. What comes to nothing is left out: whoever decided it would do so again and
+/// again.
+///
+/// # Errors
+/// If somebody may not know a part that matters.
+pub(crate) fn understood(view: &View, transaction: StoreTransaction) -> Result<StoreTransaction, NotYet> {
+    // Whoever raises the level has asked everybody.
+    let raised = transaction.actions.iter().filter_map(|action| match object_of(action)? {
+        object::Object::Cluster(cluster) => Some(cluster.level),
+        _ => None,
+    });
+    let level = raised.chain([level_of(view)]).max().unwrap_or(LEVEL);
+    if level >= LEVEL {
+        return Ok(transaction);
+    }
+    let mut known = reduced(&transaction, level)?;
+    known.actions.retain(|action| match &action.action {
+        Some(store_action::Action::Update(Object { object: Some(new) })) => {
+            ObjectId::of(action).and_then(|id| view.object(&id)).is_none_or(|stored| stored != *new)
+        }
+        _ => true,
+    });
+    Ok(known)
+}
+
+fn object_of(action: &StoreAction) -> Option<&object::Object> {
+    match action.action.as_ref()? {
+        store_action::Action::Create(object) | store_action::Action::Update(object) => object.object.as_ref(),
+        store_action::Action::Remove(_) => None,
+    }
+}
+
+fn reduced(transaction: &StoreTransaction, level: u32) -> Result<StoreTransaction, NotYet> {
+    let mut known = Vec::new();
+    reduce(&MESSAGES[0], &transaction.encode_to_vec(), level, &mut known)?;
+    // It was encoded a moment ago.
+    Ok(StoreTransaction::decode(known.as_slice()).unwrap_or_default())
+}
+
+/// Copies the fields of an encoded `message` that `level` has.
+fn reduce(message: &Message, mut bytes: &[u8], level: u32, known: &mut Vec<u8>) -> Result<(), NotYet> {
+    while !bytes.is_empty() {
+        let begin = bytes;
+        let Ok((number, wire_type)) = decode_key(&mut bytes) else { return Ok(()) };
+        let mut value = bytes;
+        if skip_field(wire_type, number, &mut bytes, DecodeContext::default()).is_err() {
+            return Ok(());
+        }
+        let Some(field) = message.fields.iter().find(|field| field.number == number) else { continue };
+        if !field.is_known(value, wire_type, level) {
+            let part = message.part(field);
+            if SPARED.contains(&part.as_str()) {
+                continue;
+            }
+            return Err(NotYet { part });
+        }
+        match field.kind {
+            Kind::Message(place) => {
+                // Its length comes first.
+                let _ = decode_varint(&mut value);
+                let mut inner = Vec::new();
+                reduce(&MESSAGES[place], &value[..value.len() - bytes.len()], level, &mut inner)?;
+                encode_key(number, WireType::LengthDelimited, known);
+                encode_varint(inner.len() as u64, known);
+                known.extend(inner);
+            }
+            _ => known.extend(&begin[..begin.len() - bytes.len()]),
+        }
+    }
+    Ok(())
+}
+
+impl Field {
+    fn is_known(&self, mut value: &[u8], wire_type: WireType, level: u32) -> bool {
+        let values = match self.kind {
+            Kind::Enum(values) if wire_type == WireType::Varint => values,
+            _ => return self.since <= level,
+        };
+        let value = decode_varint(&mut value).unwrap_or_default();
+        let since = values.iter().find(|(number, _)| u64::try_from(*number) == Ok(value)).map(|(_, since)| *since);
+        self.since <= level && since.is_none_or(|since| since <= level)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Affinity, Blob, Cluster, Dependency, Hook, Node, NodeAuthority, Service};
+    use crate::store::{remove, update};
+
+    fn view(level: u32) -> View {
+        let mut view = View::default();
+        let cluster = Cluster { id: "c".into(), level, ..Cluster::default() };
+        let node = Node { id: "n".into(), ..Node::default() };
+        let actions = vec![create(cluster), create(node)];
+        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view
+    }
+
+    fn transaction(action: StoreAction) -> StoreTransaction {
+        StoreTransaction { actions: vec![action], request_id: "r".into(), ..StoreTransaction::default() }
+    }
+
+    #[test]
+    fn every_release_that_changed_the_state_has_a_level() {
+        let directories = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats")).unwrap();
+        let wires = directories.flatten().filter(|entry| entry.path().join("wire").exists());
+        assert_eq!(u32::try_from(wires.count()), Ok(LEVEL), "EARLIER in build.rs names them");
+    }
+
+    #[test]
+    fn what_is_spared_exists() {
+        let has = |part: &&str| MESSAGES.iter().any(|message| message.fields.iter().any(|f| message.part(f) == **part));
+        assert_eq!(SPARED.iter().find(|part| !has(part)), None);
+    }
+
+    #[test]
+    fn nobody_is_given_what_one_manager_does_not_know() {
+        let task = |made_at_version| Task { id: "t".into(), slot: 3, made_at_version, ..Task::default() };
+        let new = transaction(create(task(5)));
+        assert_eq!(understood(&view(LEVEL), new.clone()), Ok(new.clone()));
+        let expected = StoreTransaction { request_id: String::new(), ..transaction(create(task(0))) };
+        assert_eq!(understood(&view(0), new), Ok(expected));
+
+        let mut service = Service { id: "s".into(), ..Service::default() };
+        assert_eq!(check(0, &[create(service.clone())]), Ok(()));
+        service.spec.after = vec![Dependency { service: "db".into(), ..Dependency::default() }];
+        for (action, part) in [
+            (create(service), "ServiceSpec.after"),
+            (create(Blob { id: "b".into(), ..Blob::default() }), "Object.blob"),
+            (remove(crate::api::ObjectKind::Blob, "b"), "ObjectRef.kind"),
+        ] {
+            assert_eq!(check(LEVEL, std::slice::from_ref(&action)), Ok(()));
+            assert_eq!(check(0, std::slice::from_ref(&action)), Err(NotYet { part: part.into() }));
+            assert!(understood(&view(0), transaction(action)).is_err());
+        }
+    }
+
+    #[test]
+    fn what_has_no_field_of_its_own_waits_too() {
+        assert_eq!(check_since(&view(1), 1, "this"), Ok(()));
+        assert_eq!(check_since(&view(0), 1, "this"), Err(NotYet { part: "this".into() }));
+    }
+
+    #[test]
+    fn what_an_older_agent_would_leave_out_of_a_task_is_known() {
+        let by_the_first = |spec: &TaskSpec| left_out(spec).swap_remove(0);
+        let mut spec = TaskSpec::default();
+        spec.placement.affinities.push(Affinity::default());
+        assert_eq!(by_the_first(&spec), None, "that is the managers' business");
+        spec.container.post_start.push(Hook::default());
+        assert_eq!(by_the_first(&spec).as_deref(), Some("ContainerSpec.post_start"));
+    }
+
+    #[test]
+    fn what_comes_to_nothing_is_not_written() {
+        let authority = Some(NodeAuthority { signer: "d".into(), ..NodeAuthority::default() });
+        let node = Node::clone(&view(0).nodes()["n"]);
+        let told = |node: &Node| understood(&view(0), transaction(update(node.clone()))).unwrap().actions.len();
+        assert_eq!(told(&Node { authority: authority.clone(), ..node.clone() }), 0);
+        assert_eq!(told(&Node { authority, data_path_addr: "10.0.0.1".into(), ..node }), 1);
+    }
+
+    #[test]
+    fn the_level_is_raised_by_what_is_of_the_next() {
+        let raised = transaction(update(Cluster { level: LEVEL, ..Cluster::clone(view(0).cluster().unwrap()) }));
+        assert_eq!(understood(&view(0), raised.clone()), Ok(raised));
+    }
+}

@@ -1,0 +1,84 @@
+//! Refusals are told to the log once, and then, while they go on, once a minute with how many there were: who knocks a
+//! thousand times a second must not fill the disk.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::env::Clock;
+
+/// The same is not told again before.
+const PAUSE: Duration = Duration::from_secs(60);
+/// Different ones that are remembered; what comes beyond them counts as one.
+const KINDS_MAX: usize = 256;
+
+/// What was refused lately. Clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct Complaints {
+    told: Arc<Mutex<HashMap<Kind, Told>>>,
+    clock: Arc<dyn Clock>,
+}
+
+/// From where, and why.
+type Kind = (Option<IpAddr>, String);
+
+#[derive(Debug)]
+struct Told {
+    at: Instant,
+    /// Since then.
+    unsaid: u64,
+}
+
+impl Complaints {
+    /// None yet.
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { told: Arc::default(), clock }
+    }
+
+    /// Whether a refusal is to be told: then how many like it were not since the last one.
+    pub(crate) fn unsaid(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
+        let now = self.clock.instant();
+        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut key = (from.map(|from| from.ip()), reason.to_owned());
+        if told.len() >= KINDS_MAX && !told.contains_key(&key) {
+            told.retain(|_, told| now.saturating_duration_since(told.at) < PAUSE);
+            if told.len() >= KINDS_MAX {
+                key = (None, String::new());
+            }
+        }
+        match told.get_mut(&key) {
+            Some(last) if now.saturating_duration_since(last.at) < PAUSE => {
+                last.unsaid += 1;
+                None
+            }
+            last => {
+                let unsaid = last.map_or(0, |last| last.unsaid);
+                told.insert(key, Told { at: now, unsaid: 0 });
+                Some(unsaid)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::HandClock;
+
+    #[test]
+    fn a_flood_is_one_line_a_minute() {
+        let clock = Arc::new(HandClock::at(1));
+        let complaints = Complaints::new(clock.clone());
+        let from = |host: u8| Some(SocketAddr::from(([10, 0, 0, host], 1000 + u16::from(host))));
+        assert_eq!(complaints.unsaid(from(1), "not TLS"), Some(0));
+        assert_eq!(complaints.unsaid(from(1), "not TLS"), None);
+        assert_eq!(complaints.unsaid(from(1), "expired"), Some(0));
+        assert_eq!(complaints.unsaid(from(2), "not TLS"), Some(0));
+        clock.advance(PAUSE);
+        assert_eq!(complaints.unsaid(from(1), "not TLS"), Some(1));
+        let told = (0..10_000).filter(|n| complaints.unsaid(None, &n.to_string()).is_some()).count();
+        assert!(told <= KINDS_MAX + 1, "{told}");
+        assert!(complaints.told.lock().unwrap().len() <= KINDS_MAX + 1);
+    }
+}

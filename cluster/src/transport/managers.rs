@@ -1,0 +1,337 @@
+//! A node's way to the managers: any of them will do, for they pass on to the leader what only it can answer.
+//!
+//! **Each node asks them in an order of its own**, so that all have an equal share of the nodes, and those that are left one of
+//! the nodes of a manager that is gone.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures::future::select_ok;
+use tonic::transport::Channel;
+
+use super::{Lane, Peers, WireError};
+use crate::api::ca_client::CaClient;
+use crate::api::dispatcher_client::DispatcherClient;
+use crate::api::{GetRootCaRequest, ManagerPeer, UpdateTaskStatusRequest};
+use crate::env::Clock;
+use crate::timing::Timing;
+
+/// What each manager has to answer before the next is asked, too, in milliseconds before they are scaled.
+const HEAD_START_MS: u64 = 200;
+
+/// The managers known to this node, and which of them is used now.
+#[derive(Debug)]
+pub(crate) struct Managers {
+    peers: Arc<Peers>,
+    timing: Timing,
+    clock: Arc<dyn Clock>,
+    known: Mutex<Known>,
+}
+
+impl Managers {
+    /// Begins with the managers that `node` knew when it last ran, or that it was told to join.
+    pub(crate) fn new(
+        peers: Arc<Peers>,
+        node: &str,
+        known: Vec<ManagerPeer>,
+        timing: Timing,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self { peers, timing, clock, known: Mutex::new(Known::new(node, known)) }
+    }
+
+    /// Where no manager answers at its own address, these are asked, at which a worker has joined: a load balancer or a
+    /// forwarded port may be its only way to them.
+    pub(crate) fn or_through(self, detours: Vec<String>) -> Self {
+        self.lock().keep_detours(detours);
+        self
+    }
+
+    /// Those of [`Self::or_through`] that are still of use.
+    pub(crate) fn detours(&self) -> Vec<String> {
+        self.lock().detours.clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The connection to the manager in use. Fails only if none is known: whether the manager answers shows in use.
+    ///
+    /// # Errors
+    /// If no manager is known, or its address is none.
+    pub(crate) async fn channel(&self, lane: Lane) -> Result<Channel, WireError> {
+        let addr = self.lock().used().ok_or(WireError::NoManagers)?;
+        self.peers.lane(&addr, lane)
+    }
+
+    /// The address of the manager in use.
+    pub(crate) fn in_use(&self) -> Option<String> {
+        self.lock().used()
+    }
+
+    /// The manager in use did not answer, or could not reach the leader: the next call takes another.
+    pub(crate) fn failed(&self) {
+        if let Some(addr) = self.lock().fail() {
+            self.peers.forget(&addr);
+        }
+    }
+
+    /// Takes the next manager that answers, beginning with the one in use. Dead ones hold up nobody for long.
+    pub(crate) async fn find(&self) {
+        let next = self.lock().in_turn();
+        let asked = next.into_iter().zip(0..).map(|(addr, turn)| {
+            Box::pin(async move {
+                self.clock.sleep(self.timing.scale(HEAD_START_MS) * turn).await;
+                let mut client = CaClient::new(self.peers.channel(&addr).map_err(drop)?);
+                client.get_root_ca(GetRootCaRequest {}).await.map_err(drop)?;
+                Ok::<_, ()>(addr)
+            })
+        });
+        let asked: Vec<_> = asked.collect();
+        // With a single one there is nothing to choose.
+        if asked.len() > 1
+            && let Ok(Ok((addr, _))) = self.clock.limit(self.timing.connect(), select_ok(asked)).await
+        {
+            self.lock().take(&addr);
+        }
+    }
+
+    /// Whether the first manager in this node's order, another being in use, passes on to the leader what is said in
+    /// `session`. Then it is the one in use.
+    pub(crate) async fn returns_to_first(&self, session: &str) -> bool {
+        let Some(first) = self.lock().better() else { return false };
+        let Ok(channel) = self.peers.channel(&first) else { return false };
+        let nothing = UpdateTaskStatusRequest { session_id: session.to_owned(), updates: Vec::new() };
+        let mut client = DispatcherClient::new(channel);
+        let told = self.clock.limit(self.timing.connect(), client.update_task_status(nothing)).await;
+        let reached = matches!(told, Ok(Ok(_)));
+        if reached {
+            let left = self.lock().used();
+            self.lock().take(&first);
+            // Or it would be kept open for nothing.
+            left.iter().for_each(|addr| self.peers.forget(addr));
+        }
+        reached
+    }
+
+    /// Replaces the list; the manager in use stays in use if it is still in it.
+    pub(crate) fn set(&self, managers: Vec<ManagerPeer>) {
+        if !managers.is_empty() {
+            self.lock().set(managers);
+        }
+    }
+
+    /// The list.
+    pub(crate) fn known(&self) -> Vec<ManagerPeer> {
+        self.lock().managers.clone()
+    }
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// Whose order it is.
+    node: String,
+    managers: Vec<ManagerPeer>,
+    /// Their addresses.
+    order: Vec<String>,
+    /// Place in the order.
+    used: usize,
+    /// Other addresses that lead to managers.
+    detours: Vec<String>,
+    /// The one of them that is used instead, until a manager answers at its own address.
+    detour: Option<String>,
+}
+
+impl Known {
+    fn new(node: &str, managers: Vec<ManagerPeer>) -> Self {
+        let mut known = Self { node: node.to_owned(), ..Self::default() };
+        known.set(managers);
+        known
+    }
+
+    fn set(&mut self, managers: Vec<ManagerPeer>) {
+        if self.managers == managers {
+            return;
+        }
+        let used = self.used();
+        self.order = managers.iter().map(|manager| manager.addr.clone()).collect();
+        // Who comes or goes changes nothing between the others.
+        self.order.sort_by_cached_key(|addr| {
+            let mut hasher = DefaultHasher::new();
+            (&self.node, addr).hash(&mut hasher);
+            hasher.finish()
+        });
+        self.managers = managers;
+        self.keep_detours(self.detours.clone());
+        self.used = 0;
+        used.iter().for_each(|addr| self.take(addr));
+    }
+
+    /// A manager's own address is forgotten with that manager. A node that manages has none: when it goes on alone, one would
+    /// lead it back to the others.
+    fn keep_detours(&mut self, mut detours: Vec<String>) {
+        for manager in self.managers.iter().filter(|manager| !manager.node_id.is_empty()) {
+            detours.retain(|addr| *addr != manager.addr && manager.node_id != self.node);
+        }
+        self.detours = detours;
+    }
+
+    fn used(&self) -> Option<String> {
+        self.detour.as_ref().or(self.order.get(self.used)).cloned()
+    }
+
+    fn take(&mut self, addr: &str) {
+        let place = self.order.iter().position(|known| known == addr);
+        self.used = place.unwrap_or(self.used);
+        self.detour = self.detours.iter().find(|known| place.is_none() && known.as_str() == addr).cloned();
+    }
+
+    /// Goes on to the next; who was in use.
+    fn fail(&mut self) -> Option<String> {
+        let failed = self.used();
+        self.used = (self.used + 1) % self.order.len().max(1);
+        failed
+    }
+
+    fn in_turn(&self) -> Vec<String> {
+        let (before, after) = self.order.split_at(self.used);
+        let detours = self.detours.iter().filter(|addr| !self.order.contains(addr));
+        after.iter().chain(before).chain(detours).cloned().collect()
+    }
+
+    /// The first, if another is in use.
+    fn better(&self) -> Option<String> {
+        self.order.first().filter(|_| self.used > 0 || self.detour.is_some()).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use tokio::net::TcpListener;
+    use tokio_stream::wrappers::TcpListenerStream;
+    use tonic::transport::{Endpoint, Server};
+
+    use super::*;
+    use crate::api::ca_server::CaServer;
+    use crate::ca::CaService;
+    use crate::env::Surroundings;
+    use crate::store::MemoryStore;
+
+    fn managers(addrs: &[&str]) -> Vec<ManagerPeer> {
+        addrs.iter().map(|addr| ManagerPeer { addr: (*addr).into(), ..ManagerPeer::default() }).collect()
+    }
+
+    /// How many nodes use which manager.
+    fn shares(nodes: &[Known]) -> BTreeMap<String, usize> {
+        nodes.iter().filter_map(Known::used).fold(BTreeMap::new(), |mut shares, addr| {
+            *shares.entry(addr).or_default() += 1;
+            shares
+        })
+    }
+
+    #[test]
+    fn a_thousand_nodes_are_spread_over_the_managers_also_when_one_is_gone_or_has_come() {
+        let three = managers(&["10.0.0.1:2377", "10.0.0.2:2377", "10.0.0.3:2377"]);
+        let known = |number| Known::new(&format!("node{number}"), three.clone());
+        let mut nodes: Vec<Known> = (0..1000).map(known).collect();
+        let about = |shares: BTreeMap<String, usize>, part: usize| {
+            let even = |nodes: &usize| nodes.abs_diff(1000 / part) < 60;
+            assert!(shares.len() == part && shares.values().all(even), "{shares:?}");
+        };
+        about(shares(&nodes), 3);
+        let is_first = |node: &&mut Known| node.used().as_deref() == Some("10.0.0.1:2377");
+        nodes.iter_mut().filter(is_first).for_each(|node| drop(node.fail()));
+        about(shares(&nodes), 2);
+
+        // They have joined by the only manager that there was.
+        let known = |number| Known::new(&format!("node{number}"), three[..1].to_vec());
+        let mut nodes: Vec<Known> = (0..1000).map(known).collect();
+        nodes.iter_mut().for_each(|node| node.set(three.clone()));
+        assert_eq!(shares(&nodes).len(), 1, "who is in use stays in use");
+        for node in &mut nodes {
+            node.better().iter().for_each(|first| node.take(first));
+        }
+        about(shares(&nodes), 3);
+    }
+
+    #[test]
+    fn every_manager_is_asked_before_one_is_asked_again() {
+        let mut known = Known::new("node", managers(&["a:1", "b:1", "c:1"]));
+        let next = known.in_turn();
+        let asked: Vec<String> = (0..3).filter_map(|_| known.fail()).collect();
+        assert_eq!((asked, known.used()), (next.clone(), next.first().cloned()));
+        known.fail();
+        // The others are where they were.
+        known.set(managers(&["c:1", "b:1", "a:1", "d:1"]));
+        assert_eq!(known.used().as_ref(), next.get(1));
+        known.set(managers(&["e:1"]));
+        assert_eq!(known.used().as_deref(), Some("e:1"));
+    }
+
+    #[tokio::test]
+    async fn a_manager_that_does_not_answer_holds_up_nobody() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let answers = listener.local_addr().unwrap().to_string();
+        let ca = CaService::new(Arc::new(MemoryStore::new()), Surroundings::system(), b"root".to_vec());
+        let serving = Server::builder().add_service(CaServer::new(ca));
+        let serving = tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
+        let peers = Peers::over(|addr| {
+            let endpoint = Endpoint::from_shared(format!("http://{addr}"));
+            Ok(endpoint.map_err(|_| WireError::Address(addr.to_owned()))?.connect_lazy())
+        });
+        let known = managers(&[&silent.local_addr().unwrap().to_string(), &answers]);
+        // This process, too, may have to wait for its turn.
+        let timing = Timing::scaled(4.0);
+        let managers = Managers::new(Arc::new(peers), "node", known, timing, Surroundings::system().clock);
+        while managers.lock().used().as_ref() == Some(&answers) {
+            managers.failed();
+        }
+        managers.find().await;
+        assert_eq!(managers.lock().used(), Some(answers));
+        serving.abort();
+    }
+
+    #[test]
+    fn a_worker_asks_last_where_it_has_joined_unless_that_was_a_managers_own_address() {
+        let named = |id: &str| vec![ManagerPeer { node_id: id.into(), addr: format!("{id}:1") }];
+        let mut known = Known::new("node", managers(&["balancer:1", "a:1"]));
+        known.keep_detours(known.in_turn());
+        known.take("balancer:1");
+        known.set(named("a"));
+        known.fail();
+        assert_eq!(known.used().as_deref(), Some("balancer:1"));
+        assert_eq!(known.better().as_deref(), Some("a:1"));
+        known.set(named("b"));
+        assert_eq!(known.in_turn(), ["b:1", "balancer:1"]);
+        // It is promoted.
+        known.set(named("node"));
+        assert_eq!(known.in_turn(), ["node:1"]);
+        assert_eq!(known.used().as_deref(), Some("node:1"));
+    }
+
+    #[test]
+    fn a_list_that_changes_while_a_manager_fails_stops_nobody() {
+        let peers = Arc::new(Peers::over(|_| Err(WireError::NoManagers)));
+        let clock = Surroundings::system().clock;
+        let shared = Arc::new(Managers::new(peers, "node", managers(&["a:1"]), Timing::default(), clock));
+        let (done, ends) = std::sync::mpsc::channel();
+        for list in [managers(&["a:1"]), managers(&["b:1", "c:1"])] {
+            let (shared, done) = (shared.clone(), done.clone());
+            // Not joined: two that wait for each other would keep the test for ever.
+            std::thread::spawn(move || {
+                for _ in 0..10_000 {
+                    shared.set(list.clone());
+                    shared.failed();
+                    assert!(shared.in_use().is_some());
+                }
+                done.send(()).unwrap();
+            });
+        }
+        drop(done);
+        (0..2).for_each(|_| ends.recv_timeout(std::time::Duration::from_secs(120)).unwrap());
+    }
+}

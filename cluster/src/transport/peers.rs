@@ -1,0 +1,212 @@
+//! Connections to managers, and to single nodes, by address, made when first used and again when they break.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use tokio::io::BufReader;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, Endpoint, Uri};
+
+use super::tls::MANAGER_NAME;
+use super::{CALL_WINDOW, CONNECTION_WINDOW, Tls, WireError};
+use crate::api::GetRootCaRequest;
+use crate::api::ca_client::CaClient;
+use crate::env::Clock;
+use crate::model::NodeId;
+use crate::timing::Timing;
+
+/// What a connection to a node carries is large. Each frame, and each read, is a turn through the kernel; HTTP/2 and TLS would
+/// take one for 16 and for 4 KiB.
+const BULK_BYTES: u32 = 256 << 10;
+/// Several of those are on their way for each call.
+const BULK_WINDOW: u32 = 4 * BULK_BYTES;
+
+/// What a connection is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Lane {
+    /// Whatever is answered at once.
+    Calls,
+    /// What is read as slowly as its reader likes. It fills the connection's window, and would hold up heartbeats.
+    Output,
+    /// Raft's heartbeats, while a large entry fills the connection for calls.
+    Heartbeats,
+    /// Somebody sits in front of it: it has a connection to itself, which nobody else fills.
+    Alone,
+}
+
+/// Makes the connection to an address.
+type Connect = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
+
+/// An address that leads to this machine from elsewhere only, and the one that is called in its place.
+type Shortcut = (SocketAddr, SocketAddr);
+
+/// One multiplexed connection for each address and purpose.
+pub struct Peers {
+    connect: Box<Connect>,
+    channels: Mutex<HashMap<(String, Lane), Channel>>,
+    shortcut: watch::Sender<Option<Shortcut>>,
+}
+
+impl std::fmt::Debug for Peers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Peers").finish_non_exhaustive()
+    }
+}
+
+impl Peers {
+    /// Connections that show the certificate in `tls`.
+    pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
+        let (shortcut, known) = watch::channel(None::<Shortcut>);
+        let peers = Self::over(move |addr| {
+            let (tls, known) = (tls.clone(), known.clone());
+            lazy(addr, timing, clock.clone(), move |target| {
+                let shortcut = *known.borrow();
+                let target = shortcut.filter(|(far, _)| *far == target).map_or(target, |(_, near)| near);
+                (target, tls.current().client.clone())
+            })
+        });
+        Self { shortcut, ..peers }
+    }
+
+    /// Connections that are made like this.
+    pub(crate) fn over(connect: impl Fn(&str) -> Result<Channel, WireError> + Send + Sync + 'static) -> Self {
+        Self { connect: Box::new(connect), channels: Mutex::default(), shortcut: watch::Sender::new(None) }
+    }
+
+    /// New connections to the first address are made to the second.
+    pub(crate) fn take_shortcut(&self, shortcut: Option<Shortcut>) {
+        self.shortcut.send_replace(shortcut);
+    }
+
+    /// The connection to the manager at `addr`. It is made by its first request, whose error tells if it cannot be.
+    ///
+    /// # Errors
+    /// If the address is none.
+    pub fn channel(&self, addr: &str) -> Result<Channel, WireError> {
+        self.lane(addr, Lane::Calls)
+    }
+
+    /// As [`Peers::channel`], for one purpose; a new one each time for [`Lane::Alone`].
+    ///
+    /// # Errors
+    /// If the address is none.
+    pub(crate) fn lane(&self, addr: &str, lane: Lane) -> Result<Channel, WireError> {
+        if lane == Lane::Alone {
+            return (self.connect)(addr);
+        }
+        let key = (addr.to_owned(), lane);
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(channel) = channels.get(&key) {
+            return Ok(channel.clone());
+        }
+        let channel = (self.connect)(addr)?;
+        channels.insert(key, channel.clone());
+        Ok(channel)
+    }
+
+    /// Forgets the connections to `addr`; new ones are made by the next requests.
+    pub(crate) fn forget(&self, addr: &str) {
+        self.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|(known, _), _| known != addr);
+    }
+
+    /// Forgets all connections, so that new ones show the new certificate.
+    pub(crate) fn forget_all(&self) {
+        self.channels.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+}
+
+/// Whether a manager answers by this connection. It is asked what needs neither its disk nor a leader.
+pub(crate) async fn is_answered(channel: Channel) -> bool {
+    CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await.is_ok()
+}
+
+/// A connection with a fixed configuration: for what a node does before it has a certificate.
+///
+/// # Errors
+/// If the address is none.
+pub fn channel_with(
+    addr: &str,
+    timing: Timing,
+    clock: &Arc<dyn Clock>,
+    config: Arc<ClientConfig>,
+) -> Result<Channel, WireError> {
+    lazy(addr, timing, clock.clone(), move |target| (target, config.clone()))
+}
+
+/// `way` says anew for each connection where `addr` is called, and how.
+fn lazy(
+    addr: &str,
+    timing: Timing,
+    clock: Arc<dyn Clock>,
+    way: impl Fn(SocketAddr) -> (SocketAddr, Arc<ClientConfig>) + Send + 'static,
+) -> Result<Channel, WireError> {
+    let target = super::parse_address(addr, crate::DEFAULT_PORT)?;
+    let (endpoint, limit) = (endpoint(target, timing)?, timing.connect());
+    let connector = tower::service_fn(move |_: Uri| {
+        let ((target, config), clock) = (way(target), clock.clone());
+        async move {
+            match clock.limit(limit, connect(target, config, MANAGER_NAME, 1)).await {
+                Ok(result) => result.map(TokioIo::new),
+                Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{target} did not answer in time"))),
+            }
+        }
+    });
+    Ok(endpoint.connect_with_connector_lazy(connector))
+}
+
+/// A connection to one node, whatever its role: it has to show the certificate of that very node.
+///
+/// # Errors
+/// If there is none, or it is another node's.
+pub(crate) async fn channel_to_node(
+    target: SocketAddr,
+    node: &NodeId,
+    tls: &Tls,
+    timing: Timing,
+) -> io::Result<Channel> {
+    let (config, node) = (tls.current().client.clone(), node.clone());
+    let connector = tower::service_fn(move |_: Uri| {
+        let (config, node) = (config.clone(), node.clone());
+        async move { connect(target, config, &node, BULK_BYTES as usize).await.map(TokioIo::new) }
+    });
+    let endpoint = endpoint(target, timing.with_large_frames()).map_err(io::Error::other)?;
+    let endpoint = endpoint.max_frame_size(BULK_BYTES).initial_stream_window_size(BULK_WINDOW);
+    endpoint.connect_with_connector(connector).await.map_err(io::Error::other)
+}
+
+fn endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, WireError> {
+    // The scheme is http because TLS is the connector's business.
+    let uri = Uri::builder()
+        .scheme("http")
+        .authority(target.to_string())
+        .path_and_query("/")
+        .build()
+        .map_err(|_| WireError::Address(target.to_string()))?;
+    Ok(Endpoint::from(uri)
+        .initial_stream_window_size(CALL_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .http2_keep_alive_interval(timing.quiet())
+        .keep_alive_timeout(timing.sign_of_life())
+        .keep_alive_while_idle(true))
+}
+
+/// Only `name` is believed to be there. At least so many bytes are asked of the kernel `at_once`.
+async fn connect(
+    target: SocketAddr,
+    config: Arc<ClientConfig>,
+    name: &str,
+    at_once: usize,
+) -> io::Result<TlsStream<BufReader<TcpStream>>> {
+    let stream = TcpStream::connect(target).await?;
+    super::make_prompt(&stream);
+    let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+    TlsConnector::from(config).connect(name, BufReader::with_capacity(at_once, stream)).await
+}

@@ -1,0 +1,222 @@
+//! TLS configurations made of the node's certificate, replaceable while connections are being served.
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
+use rustls::time_provider::TimeProvider;
+use rustls::{ClientConfig, ConfigBuilder, Error, RootCertStore, ServerConfig, WantsVerifier};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use skep_common::tls::AnyServer;
+use tokio::sync::watch;
+
+use super::{Caller, WireError, identity_of};
+use crate::env::Clock;
+
+/// Every manager's certificate carries this name, whatever its address.
+pub(super) const MANAGER_NAME: &str = "swarm-manager";
+const ALPN: &[u8] = b"h2";
+
+/// A node's certificate, ready for both sides of a connection.
+#[derive(Debug)]
+pub struct Credentials {
+    /// Who we are.
+    pub identity: Caller,
+    /// For connections that we accept.
+    pub server: Arc<ServerConfig>,
+    /// For connections that we make.
+    pub client: Arc<ClientConfig>,
+    /// Who is let in.
+    nodes: Arc<dyn ClientCertVerifier>,
+}
+
+impl Credentials {
+    /// From the PEM texts of the root certificate(s), of the node's certificate chain and of its key. Peers' certificates
+    /// have to be valid by `clock`.
+    ///
+    /// # Errors
+    /// If one of them is not what it should be, or the key is not the certificate's.
+    pub fn from_pem(root: &[u8], chain: &[u8], key: &[u8], clock: &Arc<dyn Clock>) -> Result<Self, WireError> {
+        let roots = Arc::new(roots(root)?);
+        let chain = certificates("the node's certificate", chain)?;
+        let first = chain.first().ok_or(WireError::Credentials(Error::NoCertificatesPresented))?;
+        let identity = identity_of(first)?;
+        let key = PrivateKeyDer::from_pem_slice(key)
+            .map_err(|source| WireError::Pem { what: "the node's private key", source })?;
+
+        let nodes = nodes_of(roots.clone())?;
+        let mut server = ServerConfig::builder_with_details(provider(), time(clock))
+            .with_safe_default_protocol_versions()
+            .map_err(WireError::Credentials)?
+            .with_client_cert_verifier(nodes.clone())
+            .with_single_cert(chain.clone(), key.clone_key())
+            .map_err(WireError::Credentials)?;
+        server.alpn_protocols = vec![ALPN.to_vec()];
+        // A resumed session would outlive the certificate that it began with.
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+
+        let client = client(clock)?
+            .with_webpki_verifier(managers_of(roots)?)
+            .with_client_auth_cert(chain, key)
+            .map_err(WireError::Credentials)?;
+        Ok(Self { identity, server: Arc::new(server), client: finished(client), nodes })
+    }
+
+    /// Whether a node that has shown `chain` would still be let in.
+    pub(super) fn accept(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> bool {
+        vouches(self.nodes.as_ref(), chain, now).is_ok()
+    }
+}
+
+/// The node's present credentials. Connections made or accepted after `Tls::replace` use the new ones.
+#[derive(Debug)]
+pub struct Tls {
+    current: watch::Sender<Arc<Credentials>>,
+}
+
+impl Tls {
+    /// Begins with `credentials`.
+    pub fn new(credentials: Credentials) -> Self {
+        Self { current: watch::Sender::new(Arc::new(credentials)) }
+    }
+
+    /// The present ones.
+    pub(crate) fn current(&self) -> Arc<Credentials> {
+        self.current.borrow().clone()
+    }
+
+    /// Takes a renewed certificate into use.
+    pub(crate) fn replace(&self, credentials: Credentials) {
+        self.current.send_replace(Arc::new(credentials));
+    }
+
+    /// Signals every replacement.
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<Credentials>> {
+        self.current.subscribe()
+    }
+}
+
+/// A client without a certificate which trusts `root` (PEM): for the request of the first certificate.
+///
+/// # Errors
+/// If the root is not what it should be.
+pub fn pinned_client(root: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
+    let verifier = managers_of(Arc::new(roots(root)?))?;
+    Ok(finished(client(clock)?.with_webpki_verifier(verifier).with_no_client_auth()))
+}
+
+/// A client which trusts whoever answers: only to fetch the root certificate, which is then compared with the join
+/// token's digest before anything is sent.
+///
+/// # Errors
+/// If the library refuses its own defaults.
+pub(crate) fn bootstrap_client(clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
+    let verifier = Arc::new(AnyServer::new(provider()));
+    Ok(finished(client(clock)?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
+}
+
+/// A client for servers outside of the swarm that `root` (PEM) vouches for. It shows the node's certificate, if there is one.
+///
+/// # Errors
+/// If the root is not what it should be.
+pub(crate) fn outside_client(
+    own: Option<&Tls>,
+    root: &[u8],
+    clock: &Arc<dyn Clock>,
+) -> Result<Arc<ClientConfig>, WireError> {
+    let trusting = client(clock)?.with_webpki_verifier(managers_of(Arc::new(roots(root)?))?);
+    let mut client = match own {
+        Some(own) => trusting.with_client_cert_resolver(own.current().client.client_auth_cert_resolver.clone()),
+        None => trusting.with_no_client_auth(),
+    };
+    client.resumption = Resumption::disabled();
+    Ok(Arc::new(client))
+}
+
+fn client(clock: &Arc<dyn Clock>) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, WireError> {
+    ClientConfig::builder_with_details(provider(), time(clock))
+        .with_safe_default_protocol_versions()
+        .map_err(WireError::Credentials)
+}
+
+fn finished(mut client: ClientConfig) -> Arc<ClientConfig> {
+    client.alpn_protocols = vec![ALPN.to_vec()];
+    client.resumption = Resumption::disabled();
+    Arc::new(client)
+}
+
+/// Refuses a chain (PEM) for which none of the roots (PEM) vouches at `now`.
+///
+/// # Errors
+/// If so, or one of them cannot be read.
+pub(crate) fn verify(root_pem: &[u8], chain_pem: &[u8], now: SystemTime) -> Result<(), WireError> {
+    let chain = certificates("the node's certificate", chain_pem)?;
+    vouches(nodes_of(Arc::new(roots(root_pem)?))?.as_ref(), &chain, now).map_err(WireError::Untrusted)
+}
+
+/// Whether `root` itself signed the first certificate of a chain (PEM) that is valid at `now`.
+///
+/// # Errors
+/// If one of them cannot be read.
+pub(crate) fn is_signed_by(root: &CertificateDer<'_>, chain_pem: &[u8], now: SystemTime) -> Result<bool, WireError> {
+    let mut store = RootCertStore::empty();
+    store.add(root.clone().into_owned()).map_err(WireError::Credentials)?;
+    let chain = certificates("the node's certificate", chain_pem)?;
+    Ok(vouches(nodes_of(Arc::new(store))?.as_ref(), chain.get(..1).unwrap_or_default(), now).is_ok())
+}
+
+fn vouches(nodes: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>], now: SystemTime) -> Result<(), Error> {
+    let (first, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+    let now = now.duration_since(UNIX_EPOCH).map_err(|_| Error::FailedToGetCurrentTime)?;
+    nodes.verify_client_cert(first, others, UnixTime::since_unix_epoch(now)).map(drop)
+}
+
+/// Lets in whom `roots` vouch for, and who shows no certificate.
+fn nodes_of(roots: Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, WireError> {
+    let nodes = WebPkiClientVerifier::builder_with_provider(roots, provider()).allow_unauthenticated();
+    nodes.build().map_err(no_verifier)
+}
+
+/// Trusts whom `roots` vouch for.
+fn managers_of(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, WireError> {
+    WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(no_verifier)
+}
+
+fn no_verifier(error: VerifierBuilderError) -> WireError {
+    WireError::Credentials(Error::General(error.to_string()))
+}
+
+/// The clock as rustls asks it.
+#[derive(Debug)]
+struct TlsTime(Arc<dyn Clock>);
+
+impl TimeProvider for TlsTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        self.0.now().duration_since(UNIX_EPOCH).ok().map(UnixTime::since_unix_epoch)
+    }
+}
+
+fn time(clock: &Arc<dyn Clock>) -> Arc<dyn TimeProvider> {
+    Arc::new(TlsTime(clock.clone()))
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+fn certificates(what: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, WireError> {
+    CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|source| WireError::Pem { what, source })
+}
+
+fn roots(pem: &[u8]) -> Result<RootCertStore, WireError> {
+    let mut store = RootCertStore::empty();
+    for certificate in certificates("the root certificate", pem)? {
+        store.add(certificate).map_err(WireError::Credentials)?;
+    }
+    Ok(store)
+}

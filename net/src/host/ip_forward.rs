@@ -1,0 +1,120 @@
+//! A machine that forwards because of us: what it was before, and how it becomes that again.
+//!
+//! The plan says that forwarding is on, and cannot say that it is off: that is the owner's to decide. So a file says that it was we who
+//! switched it on. Invariant: that file is there before forwarding is on, and until it is off again.
+
+use std::{fs, io};
+
+use skep_common::files::FileError;
+
+use crate::error::Result;
+use crate::files::NetPaths;
+use crate::kernel::host_links::host_link_names;
+use crate::kernel::{sys, sysctl};
+use crate::model::Family;
+
+/// The setting that makes a machine a router.
+pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
+/// The same for IPv6.
+pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
+
+/// Begins the file's line of the links that were there, by index: one that is renamed is not new. The other lines are settings.
+const PRESENT: &str = "links ";
+
+/// That of a family.
+pub(crate) fn setting(family: Family) -> &'static str {
+    match family {
+        Family::Ipv4 => FORWARDING,
+        Family::Ipv6 => FORWARDING_IPV6,
+    }
+}
+
+/// Whether the machine forwards because of us, or would if it began now.
+pub(crate) fn is_ours(paths: &NetPaths, family: Family) -> bool {
+    paths.forwarding(family).exists() || sysctl::read(setting(family)).is_ok_and(|value| value.trim() == "0")
+}
+
+/// Comes before forwarding is switched on.
+pub(crate) fn prepare(paths: &NetPaths, family: Family) -> Result<()> {
+    let marker = paths.forwarding(family);
+    let mut lines = forwarding_links(family);
+    if lines.contains(&of_link(family, "default")) {
+        lines.extend(present_links());
+    }
+    fs::write(&marker, lines.join("\n")).map_err(FileError::context("write", marker))?;
+    if family == Family::Ipv6 {
+        keep_router_advertisements();
+    }
+    Ok(())
+}
+
+/// Switches forwarding off, if it is on because of us.
+pub(crate) fn end(paths: &NetPaths, family: Family) {
+    let marker = paths.forwarding(family);
+    let Ok(of_owner) = fs::read_to_string(&marker) else { return };
+    let present = of_owner.lines().find_map(|line| line.strip_prefix(PRESENT));
+    let of_new = present.map(|present| new_forwarding_links(family, present)).unwrap_or_default();
+    let settings = of_owner.lines().filter(|line| !line.starts_with(PRESENT));
+    let ended = switch_forwarding_off(family);
+    // A link may have gone since.
+    settings.chain(of_new.iter().map(String::as_str)).for_each(|setting| drop(sysctl::write(setting, "1")));
+    if let Err(failure) = ended.and_then(|()| fs::remove_file(&marker)) {
+        tracing::warn!(%failure, "this machine may go on to forward");
+    }
+}
+
+/// The settings by which single links forward, and those that are yet to come. That of the machine overwrites them.
+fn forwarding_links(family: Family) -> Vec<String> {
+    let links = host_link_names().unwrap_or_default();
+    let links = links.iter().map(String::as_str).chain(["default"]);
+    links.map(|link| of_link(family, link)).filter(|setting| is_on(setting)).collect()
+}
+
+/// The line by which later links are known, for a machine on which those would forward without us.
+fn present_links() -> Option<String> {
+    let links = host_link_names().ok()?;
+    let indices = links.iter().filter_map(|link| sys::index_of(link).ok()).map(|index| index.to_string());
+    Some(format!("{PRESENT}{}", indices.collect::<Vec<_>>().join(" ")))
+}
+
+/// The settings of the links that have come since, but for those that their owner has told not to forward.
+fn new_forwarding_links(family: Family, present: &str) -> Vec<String> {
+    let present: Vec<u32> = present.split(' ').filter_map(|index| index.parse().ok()).collect();
+    let links = host_link_names().unwrap_or_default();
+    let new = links.iter().filter(|link| sys::index_of(link).is_ok_and(|index| !present.contains(&index)));
+    new.map(|link| of_link(family, link)).filter(|setting| is_on(setting)).collect()
+}
+
+fn of_link(family: Family, link: &str) -> String {
+    let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
+    format!("net/{part}/conf/{link}/forwarding")
+}
+
+fn is_on(setting: &str) -> bool {
+    sysctl::read(setting).is_ok_and(|value| value.trim() == "1")
+}
+
+/// With that of IPv4 the kernel would begin to follow redirects, whatever the machine's owner had set.
+fn switch_forwarding_off(family: Family) -> io::Result<()> {
+    const REDIRECTS: &str = "net/ipv4/conf/all/accept_redirects";
+    if family == Family::Ipv6 {
+        return sysctl::write(FORWARDING_IPV6, "0");
+    }
+    let follows = sysctl::read(REDIRECTS)?;
+    sysctl::write(FORWARDING, "0")?;
+    sysctl::write(REDIRECTS, follows.trim())
+}
+
+/// A machine that becomes a router listens to others no more, and would lose the default route that it has from one, unless
+/// its links are told to go on (`accept_ra`, see the kernel's ip-sysctl).
+fn keep_router_advertisements() {
+    let links = host_link_names().unwrap_or_default();
+    for link in links.iter().map(String::as_str).chain(["default"]) {
+        let setting = format!("net/ipv6/conf/{link}/accept_ra");
+        if sysctl::read(&setting).is_ok_and(|value| value.trim() == "1")
+            && let Err(failure) = sysctl::write(&setting, "2")
+        {
+            tracing::warn!(setting, %failure, "router advertisements will not be heard any more");
+        }
+    }
+}

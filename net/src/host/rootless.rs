@@ -1,0 +1,250 @@
+//! The network that takes the place of the machine's own for containers of an ordinary user, to whom that one is closed.
+//!
+//! It is a namespace in which bridges, rules and forwarding are made as they are on the machine elsewhere. Out of it leads a
+//! program of the user's: pasta, or slirp4netns. What is published on the machine is passed on by [`crate::ports::userland_proxy`].
+//!
+//! Used by [`crate::Net`] for all that concerns the machine's own network. Invariant: the namespace is there without the program,
+//! too; one that has ended is followed by another when the next container is connected.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{AccessFlags, Pid, access, getuid};
+use serde::{Deserialize, Serialize};
+use skep_common::files::{FileError, FileLock, is_own, load, remove_replaced};
+use skep_common::id_map::in_user_namespace;
+use skep_common::procfs;
+
+use crate::error::{Error, Result};
+use crate::files::{self, NetPaths};
+use crate::kernel::{netns, sys};
+
+/// A program that leads out, with what comes before and after the namespace's path. Both give the same addresses, and neither
+/// shows the machine's loopback.
+struct Program {
+    name: &'static str,
+    before: &'static [&'static str],
+    after: &'static [&'static str],
+}
+
+/// The first that is installed and works.
+const PROGRAMS: [Program; 2] = [
+    Program {
+        name: "pasta",
+        before: &[
+            "--foreground",
+            "--quiet",
+            "--config-net",
+            "--ipv4-only",
+            // It would look for a link that leads out, and not start while there is none.
+            "--interface=lo",
+            "--mac-addr=52:55:0a:00:02:02",
+            "--address=10.0.2.100",
+            "--netmask=24",
+            "--gateway=10.0.2.2",
+            "--ns-ifname=tap0",
+            "--no-map-gw",
+            "--tcp-ports=none",
+            "--udp-ports=none",
+            "--tcp-ns=none",
+            "--udp-ns=none",
+            "--netns",
+        ],
+        after: &[],
+    },
+    Program {
+        name: "slirp4netns",
+        before: &["--configure", "--mtu=65520", "--disable-host-loopback", "--netns-type=path"],
+        after: &["tap0"],
+    },
+];
+
+/// How long a program may take until it leads out, and the time between two looks.
+const PATIENCE: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_millis(2);
+
+/// The program at work.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Leader {
+    pid: i32,
+    start_ticks: u64,
+}
+
+impl Leader {
+    fn is_alive(self) -> bool {
+        procfs::start_ticks(self.pid) == Some(self.start_ticks)
+    }
+
+    fn end(self) {
+        if self.is_alive() {
+            kill(Pid::from_raw(self.pid), Signal::SIGTERM).ok();
+        }
+    }
+}
+
+/// Whether the network that this process is in is not its to change, as the machine's is not an ordinary user's.
+pub fn is_network_closed() -> bool {
+    // The kernel looks for this name among those of all namespaces, which takes the longer the more containers there are.
+    let is_refused = || access("/proc/sys/net/ipv4/ip_forward", AccessFlags::W_OK) == Err(Errno::EACCES);
+    (!getuid().is_root() || in_user_namespace()) && is_refused()
+}
+
+/// The user's network.
+#[derive(Debug, Clone)]
+pub(crate) struct Uplink {
+    namespace: PathBuf,
+    lock: PathBuf,
+    record: PathBuf,
+    log: PathBuf,
+}
+
+impl Uplink {
+    pub(crate) fn new(paths: &NetPaths) -> Self {
+        let file = |name: &str| paths.run_root.join("net").join(name);
+        // Beside the run root, as podman has it: AppArmor lets pasta look there only. In a directory of others' (/tmp), theirs
+        // may be there.
+        let parent = paths.run_root.parent().filter(|parent| is_own(parent));
+        let directory = parent.map_or_else(|| file("netns"), |parent| parent.join("netns"));
+        let namespace = directory.join(paths.run_root.file_name().unwrap_or_default());
+        Self { namespace, lock: file(".uplink"), record: file("uplink.json"), log: file("uplink.log") }
+    }
+
+    /// Whether anything was made in it.
+    pub(crate) fn exists(&self) -> bool {
+        netns::exists(&self.namespace)
+    }
+
+    /// The program that leads out, if one does.
+    pub(crate) fn program(&self) -> Option<i32> {
+        let leader = load::<Leader>(&self.record).ok()??;
+        leader.is_alive().then_some(leader.pid)
+    }
+
+    /// Runs something inside.
+    pub(crate) fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
+        if !self.exists() {
+            let _lock = FileLock::exclusive(&self.lock)?;
+            netns::create(&self.namespace)?;
+        }
+        netns::in_namespace(&self.namespace, work)
+    }
+
+    /// Has this process, which has one thread, be in it from here on.
+    pub(crate) fn enter(&self) -> Result<()> {
+        let failed = |source| Error::Namespace { operation: "enter", path: self.namespace.clone(), source };
+        let namespace = File::open(&self.namespace).map_err(failed)?;
+        nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))
+    }
+
+    /// Sees to it that it leads out.
+    ///
+    /// # Errors
+    /// [`Error::NoUplink`], [`Error::Uplink`].
+    pub(crate) fn raise(&self) -> Result<()> {
+        let _lock = FileLock::exclusive(&self.lock)?;
+        if self.exists() && self.leads_out()? {
+            return Ok(());
+        }
+        netns::create(&self.namespace)?;
+        let mut failure = Error::NoUplink;
+        for program in &PROGRAMS {
+            match self.start(program) {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    /// Ends it: nobody is there any more.
+    pub(crate) fn lower(&self) -> Result<()> {
+        let _lock = FileLock::exclusive(&self.lock)?;
+        if let Some(leader) = load::<Leader>(&self.record)? {
+            leader.end();
+        }
+        remove_replaced(&self.record)?;
+        netns::remove(&self.namespace)
+    }
+
+    /// Has a program lead out, if it is installed.
+    fn start(&self, program: &Program) -> Result<bool> {
+        let log = File::create(&self.log).map_err(FileError::context("create", &self.log))?;
+        let mut command = Command::new(program.name);
+        command.args(program.before).arg(&self.namespace).args(program.after);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        sys::set_apart(&mut command);
+        match command.spawn() {
+            Ok(child) => self.attend(program.name, child).map(|()| true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(Error::Uplink { program: program.name, reason: error.to_string() }),
+        }
+    }
+
+    /// Waits until a program leads out.
+    fn attend(&self, program: &'static str, mut child: Child) -> Result<()> {
+        let failed = |reason: String| Error::Uplink { program, reason };
+        let pid = child.id().cast_signed();
+        if let Some(start_ticks) = procfs::start_ticks(pid) {
+            files::store_volatile(&self.record, &Leader { pid, start_ticks })?;
+        }
+        let end = Instant::now() + PATIENCE;
+        while !self.leads_out()? {
+            if let Ok(Some(status)) = child.try_wait() {
+                return Err(failed(last_words(&self.log).unwrap_or_else(|| status.to_string())));
+            }
+            if Instant::now() > end {
+                child.kill().and_then(|()| child.wait()).ok();
+                return Err(failed(format!("no way out after {} seconds", PATIENCE.as_secs())));
+            }
+            std::thread::sleep(PAUSE);
+        }
+        Ok(())
+    }
+
+    /// The route is the last thing that each program makes.
+    fn leads_out(&self) -> Result<bool> {
+        let routes = netns::outside_of_event_loops(|| self.inside(crate::kernel::host_links::host_destinations))??;
+        Ok(routes.iter().any(|route| route.prefix_len() == 0))
+    }
+}
+
+/// What a program has said last.
+fn last_words(log: &Path) -> Option<String> {
+    let text = fs::read(log).ok()?;
+    let text = String::from_utf8_lossy(&text);
+    text.lines().rev().map(str::trim).find(|line| !line.is_empty()).map(str::to_owned)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_has_the_machines_network_and_a_failed_program_has_the_last_word() {
+        assert!(!is_network_closed());
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
+        assert_eq!(last_words(&log), None);
+        fs::write(&log, "warning: x\n  no way out \n\n").unwrap();
+        assert_eq!(last_words(&log).as_deref(), Some("no way out"));
+    }
+
+    #[test]
+    fn each_run_root_has_a_network_of_its_own() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = |name: &str| directory.path().join(name);
+        let of = |run_root: &str| Uplink::new(&NetPaths::new("/home/me/skep", place(run_root))).namespace;
+        assert_eq!(of("skep"), place("netns/skep"));
+        assert_ne!(of("skep"), of("other"));
+        // Where others have theirs, too, it is not beside them.
+        std::os::unix::fs::chown(directory.path(), Some(1000), None).unwrap();
+        assert_eq!(of("skep"), place("skep/net/netns/skep"));
+    }
+}

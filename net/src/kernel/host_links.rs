@@ -1,0 +1,67 @@
+//! Reads the host's links and routes.
+
+use crate::error::{Error, Result};
+use crate::kernel::netlink::route;
+use crate::kernel::netlink::route::{KernelLink, RouteSocket};
+use crate::kernel::netns::outside_of_event_loops;
+use crate::model::{Family, Place};
+use ipnet::{IpNet, Ipv4Net};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+/// A route of the host, or an address of its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct HostRoute {
+    pub(crate) destination: Ipv4Net,
+    pub(crate) device: String,
+    /// Whoever has an address there is a neighbour: on the device's own wire, and behind neither a gateway nor a tunnel.
+    pub(crate) is_near: bool,
+}
+
+/// The IPv4 routes of this thread's namespace, and its addresses.
+pub(crate) fn host_routes() -> Result<Vec<HostRoute>> {
+    outside_of_event_loops(read_host_routes)
+}
+
+pub(crate) fn read_host_routes() -> Result<Vec<HostRoute>> {
+    let failed = |source| Error::Observe { what: "routes", place: Place::Host.to_string(), source };
+    let socket = RouteSocket::open().map_err(failed)?;
+    let links: BTreeMap<u32, KernelLink> =
+        route::links(&socket).map_err(failed)?.into_iter().map(|link| (link.index, link)).collect();
+    let has_neighbours = |link| links.get(&link).is_some_and(|link| link.mac.is_some());
+    let routes = route::routes(&socket, Family::Ipv4).map_err(failed)?.into_iter();
+    let addresses = route::addresses(&socket, Family::Ipv4).map_err(failed)?.into_iter();
+    let own = addresses.map(|(link, address)| (link, IpNet::from(address.addr()), true));
+    let device = |index| links.get(&index).map(|link| link.name.clone()).unwrap_or_default();
+    Ok(routes
+        .map(|found| (found.link, found.destination, found.gateway.is_none() && has_neighbours(found.link)))
+        .chain(own)
+        .filter_map(|(link, net, is_near)| Some(HostRoute { destination: ipv4(net)?, device: device(link), is_near }))
+        .collect())
+}
+
+/// The names of this thread's links. Asked for over netlink, each would be told with all that there is to know of it.
+pub(crate) fn host_link_names() -> io::Result<BTreeSet<String>> {
+    let text = std::fs::read_to_string("/proc/thread-self/net/dev")?;
+    Ok(text.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())).collect())
+}
+
+/// The link of that name in this thread's namespace.
+pub(crate) fn host_link(name: &str) -> Result<Option<KernelLink>> {
+    outside_of_event_loops(|| {
+        let failed = |source| Error::Observe { what: "links", place: Place::Host.to_string(), source };
+        let socket = RouteSocket::open().map_err(failed)?;
+        route::link(&socket, name).map_err(failed)
+    })
+}
+
+pub(crate) fn ipv4(net: IpNet) -> Option<Ipv4Net> {
+    if let IpNet::V4(net) = net { Some(net) } else { None }
+}
+
+/// Where the IPv4 routes of this thread's namespace lead.
+pub(crate) fn host_destinations() -> Result<Vec<Ipv4Net>> {
+    let failed = |source| Error::Observe { what: "routes", place: Place::Host.to_string(), source };
+    let routes = route::routes(&RouteSocket::open().map_err(failed)?, Family::Ipv4).map_err(failed)?;
+    Ok(routes.into_iter().filter_map(|route| ipv4(route.destination)).map(|route| route.trunc()).collect())
+}

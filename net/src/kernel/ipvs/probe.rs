@@ -1,0 +1,37 @@
+//! Whether this kernel's IPVS can balance for us.
+
+use std::io;
+use std::sync::OnceLock;
+
+use nix::sched::{CloneFlags, unshare};
+
+use super::{add_service, family, remove_service};
+use crate::kernel::netlink::socket::errno;
+use crate::kernel::netlink::{NetlinkSocket, Protocol};
+use crate::kernel::sysctl;
+
+/// It is tried once in each process.
+pub(crate) fn is_usable() -> bool {
+    static KNOWN: OnceLock<bool> = OnceLock::new();
+    *KNOWN
+        .get_or_init(|| try_out().inspect_err(|failure| tracing::warn!(%failure, "IPVS is not used")).unwrap_or(false))
+}
+
+fn try_out() -> io::Result<bool> {
+    let socket = NetlinkSocket::open(Protocol::Generic)?;
+    // Without that setting (CONFIG_IP_VS_NFCT) no rule translates what IPVS passes on, and answers miss the balancer.
+    let Some(family) = family(&socket)?.filter(|_| sysctl::read("net/ipv4/vs/conntrack").is_ok()) else {
+        return Ok(false);
+    };
+    let tried = std::thread::Builder::new().spawn(move || make_service(family))?.join();
+    // Its round robin is a module of its own. Who may not try, as an ordinary user, takes that to be there.
+    Ok(!matches!(tried, Ok(Err(failure)) if errno(&failure) == Some(nix::libc::ENOENT)))
+}
+
+/// Leaves this thread in a namespace of its own.
+fn make_service(family: u16) -> io::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNET)?;
+    let socket = NetlinkSocket::open(Protocol::Generic)?;
+    add_service(&socket, family, 1)?;
+    remove_service(&socket, family, 1)
+}

@@ -1,0 +1,82 @@
+//! Links of the machine that become a container's, as the bundles of other engines name them. Everything else that a container has
+//! is planned; this is done once, and by nobody again.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
+
+use crate::error::{Error, Result};
+use crate::kernel::netlink::route;
+use crate::kernel::netlink::route::{LinkChange, RouteSocket};
+use crate::kernel::netns;
+
+const THERE: &str = "the container's namespace";
+
+/// Moves links from the caller's namespace into the one at `namespace`, each by its name to the name that it is to have there, and
+/// takes them into use with the addresses that are theirs for good. `%d` in a name stands for the first number that is free.
+///
+/// Hardware is given back by the kernel when the namespace ends; all other links end with it.
+///
+/// # Errors
+/// There is no such link, or its name is taken there. What was moved before stays there.
+pub fn move_links(links: &BTreeMap<String, String>, namespace: &Path) -> Result<()> {
+    let socket_error = |place: &str| {
+        let place = place.to_owned();
+        move |source| Error::Socket { place, source }
+    };
+    let here = RouteSocket::open().map_err(socket_error("the host's namespace"))?;
+    let there = netns::in_namespace(namespace, RouteSocket::open)?.map_err(socket_error(THERE))?;
+    let file = File::open(namespace).map_err(|source| Error::Namespace {
+        operation: "open",
+        path: namespace.to_owned(),
+        source,
+    })?;
+    for (name, new_name) in links {
+        move_link(&here, &there, name, new_name, file.as_fd()).map_err(|source| Error::Kernel {
+            operation: format!("have the host's link {name} as {new_name}"),
+            place: THERE.to_owned(),
+            source,
+        })?;
+    }
+    Ok(())
+}
+
+fn move_link(
+    here: &RouteSocket,
+    there: &RouteSocket,
+    name: &str,
+    new_name: &str,
+    namespace: BorrowedFd<'_>,
+) -> io::Result<()> {
+    let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
+    let link = route::link(here, name)?.ok_or_else(missing)?;
+    // The kernel forgets them on the way.
+    let addresses = route::lasting_addresses(here, link.index)?;
+    let taken: Vec<String> = route::links(there)?.into_iter().map(|link| link.name).collect();
+    let new_name = numbered(new_name, &taken);
+    route::move_link(here, link.index, &new_name, namespace)?;
+    let index = route::link(there, &new_name)?.ok_or_else(missing)?.index;
+    addresses.into_iter().try_for_each(|address| route::add_address(there, index, address))?;
+    route::set_link(there, index, LinkChange { up: Some(true), ..LinkChange::default() })
+}
+
+/// A name with the first number that makes it one that nobody has, if it is to have one.
+fn numbered(name: &str, taken: &[String]) -> String {
+    let mut names = (0..=taken.len()).map(|number| name.replacen("%d", &number.to_string(), 1));
+    names.find(|name| !taken.contains(name)).unwrap_or_else(|| name.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_gets_a_number_only_where_it_wants_one() {
+        let taken = ["lo", "eth0", "eth1"].map(str::to_owned);
+        for (name, expected) in [("eth%d", "eth2"), ("lan%d", "lan0"), ("eth0", "eth0"), ("wan", "wan")] {
+            assert_eq!(numbered(name, &taken), expected);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! In which network namespaces something has changed, as the kernel announces it to one of them (netlink(7),
+//! `NETLINK_LISTEN_ALL_NSID`). It does so for those that have a number there. A socket in each would keep it from ending.
+
+use std::collections::BTreeSet;
+use std::io::{self, IoSliceMut};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+
+use nix::errno::Errno;
+use nix::libc;
+use nix::sys::socket::{self, ControlMessageOwned, MsgFlags, sockopt};
+
+use super::socket::bound;
+use super::{Attributes, Message, NetlinkSocket, Protocol};
+use crate::kernel::sys;
+
+/// `RTNLGRP_…` of linux/rtnetlink.h: links; addresses, routes and rules for routing of IPv4; the same of IPv6; some
+/// settings of links, `rp_filter` among them.
+const ROUTING: [u32; 8] = [1, 5, 7, 8, 9, 11, 19, 24];
+/// `NFNLGRP_NFTABLES`
+const RULES: [u32; 1] = [7];
+/// Octets that may wait in the kernel: about what the start of four hundred containers is worth.
+const ROOM: usize = 16 << 20;
+
+/// Of linux/net_namespace.h.
+const NETNSA_NSID: u16 = 1;
+const NETNSA_FD: u16 = 3;
+/// The number of a namespace that has none; who gives it asks for any.
+const NO_NUMBER: i32 = -1;
+
+/// What is announced from now on.
+#[derive(Debug)]
+pub(crate) struct Notices {
+    routing: OwnedFd,
+    rules: OwnedFd,
+}
+
+/// Where something has changed, by the numbers of the namespaces; `None` is the one that listens.
+#[derive(Debug)]
+pub(crate) struct Stirred {
+    /// A link, an address, a route or a rule for routing.
+    pub(crate) routing: BTreeSet<Option<i32>>,
+    /// Anything of nftables.
+    pub(crate) rules: BTreeSet<Option<i32>>,
+}
+
+impl Notices {
+    /// Listens in the namespace of the calling thread.
+    pub(crate) fn open() -> io::Result<Self> {
+        let listen = |protocol, groups: &[u32]| {
+            let socket = bound(protocol, groups.iter().map(|group| 1 << (group - 1)).sum())?;
+            sys::hear_all_namespaces(&socket)?;
+            // With less, more is lost, which is known then.
+            let _ = socket::setsockopt(&socket, sockopt::RcvBufForce, &ROOM);
+            Ok::<_, io::Error>(socket)
+        };
+        Ok(Self { routing: listen(Protocol::Route, &ROUTING)?, rules: listen(Protocol::Netfilter, &RULES)? })
+    }
+
+    /// What there is since the last call.
+    ///
+    /// # Errors
+    /// Some were lost. Then nothing is known by these any more.
+    pub(crate) fn take(&self) -> io::Result<Stirred> {
+        Ok(Stirred { routing: senders(&self.routing)?, rules: senders(&self.rules)? })
+    }
+}
+
+fn senders(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
+    /// More than there is room for: somebody changes things as fast as they are read.
+    const MOST: usize = ROOM / 128;
+    let number = |control| match control {
+        ControlMessageOwned::Unknown(told) if told.cmsg_header.cmsg_type == libc::NETLINK_LISTEN_ALL_NSID => {
+            Some(i32::from_ne_bytes(told.data_bytes.try_into().ok()?))
+        }
+        _ => None,
+    };
+    let (mut senders, mut control, mut head) = (BTreeSet::new(), nix::cmsg_space!(i32), [0; 1]);
+    for _ in 0..MOST {
+        let mut parts = [IoSliceMut::new(&mut head)];
+        match socket::recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_DONTWAIT) {
+            Err(Errno::EAGAIN) => return Ok(senders),
+            received => senders.insert(received?.cmsgs()?.find_map(number)),
+        };
+    }
+    Err(Errno::ENOBUFS.into())
+}
+
+/// The number of a namespace in that of a routing socket, if it has one. It may have been another's, which has ended.
+pub(crate) fn number(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<Option<i32>> {
+    let answer = socket.query(about(libc::RTM_GETNSID, namespace))?;
+    let number = Attributes::after(&answer, 1).get(NETNSA_NSID).and_then(|number| number.payload.try_into().ok());
+    Ok(number.map(i32::from_ne_bytes).filter(|number| *number != NO_NUMBER))
+}
+
+/// Gives it one.
+pub(crate) fn give_number(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<()> {
+    let mut request = about(libc::RTM_NEWNSID, namespace);
+    request.u32(NETNSA_NSID, NO_NUMBER.cast_unsigned());
+    socket.request(request)
+}
+
+fn about(kind: u16, namespace: BorrowedFd<'_>) -> Message {
+    let mut message = Message::new(kind, 0, &[0]);
+    message.u32(NETNSA_FD, namespace.as_raw_fd().cast_unsigned());
+    message
+}

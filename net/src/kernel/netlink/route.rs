@@ -1,0 +1,770 @@
+//! Links, addresses, routes, neighbours and bridge forwarding entries (linux/rtnetlink.h), through rtnetlink.
+//!
+//! Used by observe and apply. Each function is one request and its answer; nothing is decided here.
+//! Callers block: a socket has a small event loop of its own, which runs only while an answer is awaited. A list during
+//! which something changed is asked for again, which rtnetlink itself does not do.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use futures::StreamExt;
+use ipnet::{IpNet, Ipv4Net};
+use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::RouteNetlinkMessage as Packet;
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage, AddressScope,
+};
+use rtnetlink::packet_route::link::{
+    BridgePortState, InfoBridgePort, InfoData, InfoIpVlan, InfoMacVlan, InfoPortData, InfoVeth, InfoVlan, InfoVxlan,
+    IpVlanMode, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, MacVlanMode,
+};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourHeader, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
+};
+use rtnetlink::{
+    Handle, LinkBridge, LinkBridgePort, LinkGetRequest, LinkIpVlan, LinkMacVlan, LinkMessageBuilder, LinkUnspec,
+    LinkVeth, LinkVlan, LinkVxlan, RouteMessageBuilder,
+};
+use tokio::runtime::Runtime;
+
+use super::socket::{ANSWER, DUMP_ATTEMPTS};
+use super::wire::NLM_F_DUMP_INTR;
+use crate::model::Family;
+use crate::model::macvlan::Sharing;
+
+/// NUD_NOARP and NUD_PERMANENT together, as static forwarding entries have them.
+const STATIC_FORWARDING: u16 = 0x40 | 0x80;
+
+/// From which ports a tunnel sends, by a hash of each flow (RFC 7348, 5): enough to spread flows over queues and paths. Both nodes track
+/// each port as a connection, so that with the kernel's own 28,000 a few busy peers fill their tables. Not to track them would fail
+/// where a firewall lets only new connections in.
+const TUNNEL_PORTS: Range<u16> = 49152..49280;
+
+/// A routing socket. It belongs for ever to the namespace it was opened in, and may be used from any thread
+/// that does not run an event loop itself.
+pub(crate) struct RouteSocket {
+    runtime: Runtime,
+    pub(super) handle: Handle,
+    sent: Cell<usize>,
+}
+
+impl fmt::Debug for RouteSocket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RouteSocket").finish_non_exhaustive()
+    }
+}
+
+impl RouteSocket {
+    /// Opens a socket in the namespace of the calling thread.
+    pub(crate) fn open() -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
+        let (connection, handle, _) = {
+            let _entered = runtime.enter();
+            rtnetlink::new_connection()?
+        };
+        runtime.spawn(connection);
+        Ok(Self { runtime, handle, sent: Cell::new(0) })
+    }
+
+    /// How many messages were sent.
+    pub(crate) fn sent(&self) -> usize {
+        self.sent.get()
+    }
+
+    pub(super) fn request(&self, request: impl Future<Output = Result<(), rtnetlink::Error>>) -> io::Result<()> {
+        self.within(request)?.map_err(refusal)
+    }
+
+    /// What the kernel answers with one message, which may never come: what cannot be decoded is dropped on the way.
+    fn within<T>(&self, answer: impl Future<Output = T>) -> io::Result<T> {
+        self.sent.set(self.sent.get() + 1);
+        self.runtime.block_on(async { tokio::time::timeout(ANSWER, answer).await }).map_err(io::Error::from)
+    }
+
+    /// All objects of the kind that `question` asks for, as `part` takes them out of the answers.
+    pub(super) fn list<T>(&self, question: &Packet, part: impl Fn(Packet) -> Option<T>) -> io::Result<Vec<T>> {
+        for _ in 0..DUMP_ATTEMPTS {
+            let mut request = NetlinkMessage::from(question.clone());
+            request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+            let answers = self.handle.clone().request(request).map_err(refusal)?;
+            let (mut found, mut changed) = (Vec::new(), false);
+            self.within(async {
+                let mut answers = std::pin::pin!(answers);
+                while let Some(answer) = answers.next().await {
+                    changed |= answer.header.flags & NLM_F_DUMP_INTR != 0;
+                    match answer.payload {
+                        NetlinkPayload::InnerMessage(packet) => found.extend(part(packet)),
+                        NetlinkPayload::Error(error) => return Err(error.to_io()),
+                        _ => {}
+                    }
+                }
+                Ok(())
+            })??;
+            if !changed {
+                return Ok(found);
+            }
+        }
+        Err(io::ErrorKind::Interrupted.into())
+    }
+}
+
+/// The kernel's error number, where it gave one.
+fn refusal(error: rtnetlink::Error) -> io::Error {
+    match &error {
+        rtnetlink::Error::NetlinkError(message) => io::Error::from_raw_os_error(-message.raw_code()),
+        _ => io::Error::other(error.to_string()),
+    }
+}
+
+/// A link as the kernel has it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KernelLink {
+    pub(crate) index: u32,
+    pub(crate) name: String,
+    /// "bridge", "veth", "vxlan", …; empty for hardware and loopback.
+    pub(crate) kind: String,
+    pub(crate) mac: Option<[u8; 6]>,
+    pub(crate) mtu: u32,
+    pub(crate) master: Option<u32>,
+    /// Index of a veth's peer, in the peer's namespace, or of the link that it is on.
+    pub(crate) peer: Option<u32>,
+    pub(crate) up: bool,
+    /// The kernel has taken note of its carrier, as has its bridge.
+    pub(crate) running: bool,
+    pub(crate) isolated: bool,
+    pub(crate) hairpin: bool,
+    /// It is a port that its bridge does not use, or keeps frames from, though it is up and has a carrier.
+    pub(crate) shut: bool,
+    pub(crate) vni: Option<u32>,
+    /// The number of a VLAN, whose link is `peer`.
+    pub(crate) vlan: Option<u16>,
+    /// How it shares its parent, whose number is `peer`.
+    pub(crate) sharing: Option<Sharing>,
+    /// UDP port of a VXLAN link.
+    pub(crate) port: Option<u16>,
+    pub(crate) local: Option<Ipv4Addr>,
+    /// A VXLAN link sends checksums of UDP.
+    pub(crate) checksums: bool,
+}
+
+/// A route in the main table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KernelRoute {
+    pub(crate) destination: IpNet,
+    pub(crate) gateway: Option<IpAddr>,
+    pub(crate) link: u32,
+    /// The kernel made it by itself, for an address.
+    pub(crate) by_kernel: bool,
+}
+
+/// What a new link is to be.
+#[derive(Debug)]
+pub(crate) enum NewLink<'a> {
+    Bridge,
+    /// The peer is made in another namespace.
+    Veth {
+        peer: &'a str,
+        peer_mac: Option<[u8; 6]>,
+        peer_namespace: BorrowedFd<'a>,
+    },
+    /// On another link.
+    Vlan {
+        parent: u32,
+        id: u16,
+    },
+    /// Made in another namespace, on a link of the socket's own.
+    Shared {
+        parent: u32,
+        sharing: Sharing,
+        namespace: BorrowedFd<'a>,
+    },
+    /// Made in another namespace; its packets leave through the socket's own.
+    Vxlan {
+        vni: u32,
+        port: u16,
+        local: Ipv4Addr,
+        checksums: bool,
+        namespace: BorrowedFd<'a>,
+    },
+}
+
+/// All links of the namespace.
+pub(crate) fn links(socket: &RouteSocket) -> io::Result<Vec<KernelLink>> {
+    let link = |packet| if let Packet::NewLink(link) = packet { parse_link(link) } else { None };
+    socket.list(&Packet::GetLink(LinkMessage::default()), link)
+}
+
+/// The link of this name.
+pub(crate) fn link(socket: &RouteSocket, name: &str) -> io::Result<Option<KernelLink>> {
+    only(socket, socket.handle.link().get().match_name(name))
+}
+
+/// The link of this number.
+pub(crate) fn link_at(socket: &RouteSocket, index: u32) -> io::Result<Option<KernelLink>> {
+    only(socket, socket.handle.link().get().match_index(index))
+}
+
+fn only(socket: &RouteSocket, question: LinkGetRequest) -> io::Result<Option<KernelLink>> {
+    let mut answers = std::pin::pin!(question.execute());
+    match socket.within(answers.next())?.transpose().map_err(refusal) {
+        Ok(found) => Ok(found.and_then(parse_link)),
+        Err(failure) if failure.raw_os_error() == Some(nix::libc::ENODEV) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+fn parse_link(message: LinkMessage) -> Option<KernelLink> {
+    let mut link = KernelLink {
+        index: message.header.index,
+        name: String::new(),
+        kind: String::new(),
+        mac: None,
+        mtu: 0,
+        master: None,
+        peer: None,
+        up: message.header.flags.contains(LinkFlags::Up),
+        running: message.header.flags.contains(LinkFlags::Running),
+        isolated: false,
+        hairpin: false,
+        shut: false,
+        vni: None,
+        vlan: None,
+        sharing: None,
+        port: None,
+        local: None,
+        checksums: false,
+    };
+    for attribute in message.attributes {
+        match attribute {
+            LinkAttribute::IfName(name) => link.name = name,
+            LinkAttribute::Address(mac) => link.mac = mac.try_into().ok(),
+            LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+            LinkAttribute::Controller(master) => link.master = Some(master),
+            LinkAttribute::Link(peer) => link.peer = Some(peer),
+            LinkAttribute::LinkInfo(infos) => infos.into_iter().for_each(|info| parse_info(&mut link, info)),
+            _ => {}
+        }
+    }
+    link.shut &= link.running;
+    (!link.name.is_empty()).then_some(link)
+}
+
+fn parse_info(link: &mut KernelLink, info: LinkInfo) {
+    match info {
+        LinkInfo::Kind(kind) => link.kind = kind.to_string(),
+        LinkInfo::Data(InfoData::Vxlan(data)) => {
+            for value in data {
+                match value {
+                    InfoVxlan::Id(vni) => link.vni = Some(vni),
+                    InfoVxlan::Port(port) => link.port = Some(port),
+                    InfoVxlan::Local(local) => link.local = Some(local),
+                    InfoVxlan::UDPCsum(checksums) => link.checksums = checksums,
+                    _ => {}
+                }
+            }
+        }
+        LinkInfo::Data(InfoData::Vlan(data)) => {
+            link.vlan = data.iter().find_map(|value| if let InfoVlan::Id(id) = value { Some(*id) } else { None });
+        }
+        LinkInfo::Data(InfoData::MacVlan(data)) => {
+            link.sharing = data.iter().find_map(|value| match value {
+                InfoMacVlan::Mode(MacVlanMode::Bridge) => Some(Sharing::MacvlanBridge),
+                InfoMacVlan::Mode(MacVlanMode::Vepa) => Some(Sharing::MacvlanVepa),
+                InfoMacVlan::Mode(MacVlanMode::Private) => Some(Sharing::MacvlanPrivate),
+                InfoMacVlan::Mode(MacVlanMode::Passthrough) => Some(Sharing::MacvlanPassthru),
+                _ => None,
+            });
+        }
+        LinkInfo::Data(InfoData::IpVlan(data)) => {
+            link.sharing = data.iter().find_map(|value| match value {
+                InfoIpVlan::Mode(IpVlanMode::L2) => Some(Sharing::IpvlanL2),
+                InfoIpVlan::Mode(IpVlanMode::L3) => Some(Sharing::IpvlanL3),
+                InfoIpVlan::Mode(IpVlanMode::L3S) => Some(Sharing::IpvlanL3s),
+                _ => None,
+            });
+        }
+        LinkInfo::PortData(InfoPortData::BridgePort(port)) => {
+            link.isolated = port.iter().any(|value| matches!(value, InfoBridgePort::Isolated(true)));
+            link.hairpin = port.iter().any(|value| matches!(value, InfoBridgePort::HairpinMode(true)));
+            link.shut = port.iter().any(|value| {
+                matches!(
+                    value,
+                    // The other states are those of spanning trees, which somebody may want on his bridge.
+                    InfoBridgePort::State(BridgePortState::Disabled)
+                        | InfoBridgePort::Learning(false)
+                        | InfoBridgePort::UnicastFlood(false)
+                        | InfoBridgePort::BroadcastFlood(false)
+                        | InfoBridgePort::MulticastFlood(false)
+                )
+            });
+        }
+        _ => {}
+    }
+}
+
+/// Makes a link, down.
+pub(crate) fn add_link(
+    socket: &RouteSocket,
+    name: &str,
+    mac: Option<[u8; 6]>,
+    mtu: Option<u32>,
+    new: &NewLink<'_>,
+) -> io::Result<()> {
+    let message = match new {
+        NewLink::Bridge => shaped(LinkBridge::new(name), mac, mtu).build(),
+        NewLink::Veth { peer, peer_mac, peer_namespace } => {
+            let peer = shaped(LinkUnspec::new_with_name(peer), *peer_mac, mtu).setns_by_fd(peer_namespace.as_raw_fd());
+            shaped(LinkVeth::new(name, ""), mac, mtu)
+                .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
+                .build()
+        }
+        NewLink::Vlan { parent, id } => shaped(LinkVlan::new(name, *parent, *id), mac, mtu).build(),
+        NewLink::Shared { parent, sharing, namespace } => {
+            let macvlan = |mode| {
+                let link = shaped(LinkMacVlan::new(name, *parent, mode), mac, mtu);
+                link.setns_by_fd(namespace.as_raw_fd()).build()
+            };
+            let ipvlan = |mode| {
+                let link = shaped(LinkIpVlan::new(name, *parent, mode), mac, mtu);
+                link.setns_by_fd(namespace.as_raw_fd()).build()
+            };
+            match sharing {
+                Sharing::MacvlanBridge => macvlan(MacVlanMode::Bridge),
+                Sharing::MacvlanVepa => macvlan(MacVlanMode::Vepa),
+                Sharing::MacvlanPrivate => macvlan(MacVlanMode::Private),
+                Sharing::MacvlanPassthru => macvlan(MacVlanMode::Passthrough),
+                Sharing::IpvlanL2 => ipvlan(IpVlanMode::L2),
+                Sharing::IpvlanL3 => ipvlan(IpVlanMode::L3),
+                Sharing::IpvlanL3s => ipvlan(IpVlanMode::L3S),
+            }
+        }
+        NewLink::Vxlan { vni, port, local, checksums, namespace } => {
+            let link = shaped(LinkVxlan::new(name, *vni), mac, mtu)
+                .port(*port)
+                .port_range(TUNNEL_PORTS.start, TUNNEL_PORTS.end)
+                .learning(false)
+                .proxy(true)
+                .l2miss(true)
+                .l3miss(true)
+                .udp_csum(*checksums)
+                .setns_by_fd(namespace.as_raw_fd());
+            if local.is_unspecified() { link.build() } else { link.local(*local).build() }
+        }
+    };
+    socket.request(socket.handle.link().add(message).execute())
+}
+
+fn shaped<T>(mut link: LinkMessageBuilder<T>, mac: Option<[u8; 6]>, mtu: Option<u32>) -> LinkMessageBuilder<T> {
+    if let Some(mac) = mac {
+        link = link.address(mac.to_vec());
+    }
+    if let Some(mtu) = mtu {
+        link = link.mtu(mtu);
+    }
+    link
+}
+
+/// Changes to a link; what is `None` stays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct LinkChange {
+    pub(crate) up: Option<bool>,
+    pub(crate) mac: Option<[u8; 6]>,
+    pub(crate) mtu: Option<u32>,
+    pub(crate) master: Option<u32>,
+}
+
+/// Changes a link.
+pub(crate) fn set_link(socket: &RouteSocket, index: u32, change: LinkChange) -> io::Result<()> {
+    let mut link = shaped(LinkUnspec::new_with_index(index), change.mac, change.mtu);
+    link = match change.up {
+        Some(true) => link.up(),
+        Some(false) => link.down(),
+        None => link,
+    };
+    if let Some(master) = change.master {
+        link = link.controller(master);
+    }
+    socket.request(socket.handle.link().change(link.build()).execute())
+}
+
+/// Gives a link, which is down, another name.
+pub(crate) fn rename_link(socket: &RouteSocket, index: u32, name: &str) -> io::Result<()> {
+    let link = LinkUnspec::new_with_index(index).name(name.to_owned());
+    socket.request(socket.handle.link().change(link.build()).execute())
+}
+
+/// Moves a link into another namespace, where it has another name and is down.
+pub(crate) fn move_link(socket: &RouteSocket, index: u32, name: &str, namespace: BorrowedFd<'_>) -> io::Result<()> {
+    let link = LinkUnspec::new_with_index(index).name(name).setns_by_fd(namespace.as_raw_fd());
+    socket.request(socket.handle.link().change(link.build()).execute())
+}
+
+/// Sets how a bridge treats one of its ports.
+pub(crate) fn set_port(socket: &RouteSocket, index: u32, isolated: bool, hairpin: bool) -> io::Result<()> {
+    let message = LinkBridgePort::new(index).isolated(isolated).hairpin(hairpin).build();
+    socket.request(socket.handle.link().set_port(message).execute())
+}
+
+/// Has a bridge use one of its ports as it does a new one.
+pub(crate) fn open_port(socket: &RouteSocket, index: u32) -> io::Result<()> {
+    let port = LinkBridgePort::new(index).learning(true).flood(true).bcast_flood(true).mcast_flood(true);
+    match socket.request(socket.handle.link().set_port(port.state(BridgePortState::Forwarding).build()).execute()) {
+        // The rest is set. The state is up to a spanning tree, or comes with the carrier.
+        Err(failure) if matches!(failure.raw_os_error(), Some(nix::libc::EBUSY | nix::libc::ENETDOWN)) => Ok(()),
+        result => result,
+    }
+}
+
+/// Removes a link.
+pub(crate) fn remove_link(socket: &RouteSocket, index: u32) -> io::Result<()> {
+    socket.request(socket.handle.link().del(index).execute())
+}
+
+/// Addresses of one family of the namespace, with the index of their link; of IPv6 without those that each link gives itself.
+pub(crate) fn addresses(socket: &RouteSocket, family: Family) -> io::Result<Vec<(u32, IpNet)>> {
+    list_addresses(socket, family, |header, address| {
+        let is_own = matches!(address.addr(), IpAddr::V6(address) if address.is_unicast_link_local());
+        (!is_own).then_some((header.index, address))
+    })
+}
+
+/// The addresses of a link that somebody gave it for good, and that count beyond it.
+pub(crate) fn lasting_addresses(socket: &RouteSocket, index: u32) -> io::Result<Vec<IpNet>> {
+    let lasts = |header: &AddressHeader| {
+        header.flags.contains(AddressHeaderFlags::Permanent) && header.scope == AddressScope::Universe
+    };
+    let of_link = |header: &AddressHeader, address: IpNet| (header.index == index && lasts(header)).then_some(address);
+    let mut found = list_addresses(socket, Family::Ipv4, of_link)?;
+    found.extend(list_addresses(socket, Family::Ipv6, of_link)?);
+    Ok(found)
+}
+
+fn list_addresses<T>(
+    socket: &RouteSocket,
+    family: Family,
+    part: impl Fn(&AddressHeader, IpNet) -> Option<T>,
+) -> io::Result<Vec<T>> {
+    let parse = |packet| {
+        let Packet::NewAddress(message) = packet else { return None };
+        // Only IPv4 has both: there, the other is the far end of a link between two.
+        let address = |attribute: &AddressAttribute| match (family, attribute) {
+            (Family::Ipv4, AddressAttribute::Local(address)) | (Family::Ipv6, AddressAttribute::Address(address)) => {
+                Some(*address)
+            }
+            _ => None,
+        };
+        let address = message.attributes.iter().find_map(address)?;
+        part(&message.header, IpNet::new(address, message.header.prefix_len).ok()?)
+    };
+    let mut question = AddressMessage::default();
+    question.header.family = address_family(family);
+    socket.list(&Packet::GetAddress(question), parse)
+}
+
+/// What rtnetlink calls a family.
+pub(super) fn address_family(family: Family) -> AddressFamily {
+    match family {
+        Family::Ipv4 => AddressFamily::Inet,
+        Family::Ipv6 => AddressFamily::Inet6,
+    }
+}
+
+/// Adds an address.
+pub(crate) fn add_address(socket: &RouteSocket, index: u32, address: IpNet) -> io::Result<()> {
+    let mut request = socket.handle.address().add(index, address.addr(), address.prefix_len());
+    if address.addr().is_ipv6() {
+        // All of ours are given out once. Looking for others that have it takes a second, in which it cannot be used.
+        request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+    }
+    socket.request(request.execute())
+}
+
+/// Removes an address.
+pub(crate) fn remove_address(socket: &RouteSocket, index: u32, address: IpNet) -> io::Result<()> {
+    let mut message = AddressMessage::default();
+    message.header.family = address_family(Family::of(address.addr()));
+    message.header.prefix_len = address.prefix_len();
+    message.header.index = index;
+    message.attributes.push(AddressAttribute::Local(address.addr()));
+    socket.request(socket.handle.address().del(message).execute())
+}
+
+/// The routes of one family in the main table that lead anywhere.
+pub(crate) fn routes(socket: &RouteSocket, family: Family) -> io::Result<Vec<KernelRoute>> {
+    all_routes(socket, family, |message| parse_route(message, family))
+}
+
+/// What there is to say of the routes of every table.
+pub(super) fn all_routes<T>(
+    socket: &RouteSocket,
+    family: Family,
+    say: impl Fn(RouteMessage) -> Option<T>,
+) -> io::Result<Vec<T>> {
+    let question = match family {
+        Family::Ipv4 => RouteMessageBuilder::<Ipv4Addr>::new().build(),
+        Family::Ipv6 => RouteMessageBuilder::<Ipv6Addr>::new().build(),
+    };
+    socket.list(
+        &Packet::GetRoute(question),
+        |packet| if let Packet::NewRoute(route) = packet { say(route) } else { None },
+    )
+}
+
+fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
+    let header = &message.header;
+    let any: IpAddr = match family {
+        Family::Ipv4 => Ipv4Addr::UNSPECIFIED.into(),
+        Family::Ipv6 => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let address = |address: &RouteAddress| match address {
+        RouteAddress::Inet(address) => Some(IpAddr::from(*address)),
+        RouteAddress::Inet6(address) => Some(IpAddr::from(*address)),
+        _ => None,
+    };
+    let (mut table, mut destination) = (u32::from(header.table), any);
+    let (mut gateway, mut link) = (None, 0);
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Table(id) => table = *id,
+            RouteAttribute::Destination(to) => destination = address(to)?,
+            RouteAttribute::Gateway(over) => gateway = address(over),
+            RouteAttribute::Oif(index) => link = *index,
+            _ => {}
+        }
+    }
+    let is_wanted = header.address_family == address_family(family)
+        && matches!(header.kind, RouteType::Unicast | RouteType::Local)
+        && table == u32::from(RouteHeader::RT_TABLE_MAIN);
+    is_wanted.then_some(())?;
+    let destination = IpNet::new(destination, header.destination_prefix_length).ok()?;
+    Some(KernelRoute { destination, gateway, link, by_kernel: header.protocol == RouteProtocol::Kernel })
+}
+
+/// Adds a route, or removes it.
+pub(crate) fn change_route(
+    socket: &RouteSocket,
+    add: bool,
+    destination: IpNet,
+    gateway: Option<IpAddr>,
+    index: u32,
+) -> io::Result<()> {
+    let message = match (destination, gateway) {
+        (IpNet::V4(to), gateway) => {
+            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(to.network(), to.prefix_len())
+                .output_interface(index);
+            match gateway {
+                Some(IpAddr::V4(gateway)) => route.gateway(gateway),
+                _ => route.scope(rtnetlink::packet_route::route::RouteScope::Link),
+            }
+            .build()
+        }
+        (IpNet::V6(to), gateway) => {
+            let route = RouteMessageBuilder::<Ipv6Addr>::new()
+                .destination_prefix(to.network(), to.prefix_len())
+                .output_interface(index);
+            match gateway {
+                Some(IpAddr::V6(gateway)) => route.gateway(gateway),
+                // Answers to this machine itself, which the kernel takes from the very link only. Each such route has a
+                // metric of its own, for else one would replace the other.
+                _ if to.network().is_loopback() => route.kind(RouteType::Local).priority(index),
+                _ => route,
+            }
+            .build()
+        }
+    };
+    let routes = socket.handle.route();
+    if add {
+        socket.request(routes.add(message).replace().execute())
+    } else {
+        socket.request(routes.del(message).execute())
+    }
+}
+
+/// Adds the route to the subnet of one of a link's addresses as the kernel does, so that it goes with the address.
+pub(crate) fn add_subnet_route(socket: &RouteSocket, index: u32, address: Ipv4Net) -> io::Result<()> {
+    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        .destination_prefix(address.network(), address.prefix_len())
+        .output_interface(index)
+        .pref_source(address.addr())
+        .protocol(RouteProtocol::Kernel)
+        .scope(rtnetlink::packet_route::route::RouteScope::Link);
+    socket.request(socket.handle.route().add(route.build()).replace().execute())
+}
+
+/// The permanent neighbours of a link in one family: address and MAC address.
+pub(crate) fn neighbours(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
+    entries(socket, address_family(family), index)
+}
+
+/// The permanent forwarding entries of a VXLAN link: MAC address and remote node.
+pub(crate) fn forwarding(socket: &RouteSocket, index: u32) -> io::Result<Vec<([u8; 6], Ipv4Addr)>> {
+    let entries = entries(socket, AddressFamily::Bridge, index)?.into_iter();
+    Ok(entries.filter_map(|(node, mac)| if let IpAddr::V4(node) = node { Some((mac, node)) } else { None }).collect())
+}
+
+fn entries(socket: &RouteSocket, family: AddressFamily, link: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
+    let parse = |packet| {
+        let Packet::NewNeighbour(message) = packet else { return None };
+        let permanent = u16::from(NeighbourState::Permanent);
+        if message.header.ifindex != link || u16::from(message.header.state) & permanent == 0 {
+            return None;
+        }
+        let (mut address, mut mac) = (None, None);
+        for attribute in message.attributes {
+            match attribute {
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(to)) => address = Some(to.into()),
+                NeighbourAttribute::Destination(NeighbourAddress::Inet6(to)) => address = Some(to.into()),
+                // Of forwarding entries the family does not say what the destination is.
+                NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) => {
+                    address = <[u8; 4]>::try_from(octets).ok().map(IpAddr::from);
+                }
+                // Only told where they are not the link's own: then it is not the entry that was set.
+                NeighbourAttribute::Vni(_) | NeighbourAttribute::Port(_) => return None,
+                NeighbourAttribute::LinkLayerAddress(octets) => mac = octets.try_into().ok(),
+                _ => {}
+            }
+        }
+        Some((address?, mac?))
+    };
+    let mut question = NeighbourMessage::default();
+    question.header.family = family;
+    socket.list(&Packet::GetNeighbour(question), parse)
+}
+
+/// Sets a permanent neighbour, or removes it.
+pub(crate) fn change_neighbour(
+    socket: &RouteSocket,
+    set: bool,
+    index: u32,
+    address: IpAddr,
+    mac: [u8; 6],
+) -> io::Result<()> {
+    let header = NeighbourHeader {
+        family: address_family(Family::of(address)),
+        ifindex: index,
+        state: NeighbourState::Permanent,
+        flags: NeighbourFlags::empty(),
+        kind: RouteType::Unspec,
+    };
+    change_entry(socket, set, header, address, mac)
+}
+
+/// Sets a VXLAN link's forwarding entry, or removes it.
+pub(crate) fn change_forwarding(
+    socket: &RouteSocket,
+    set: bool,
+    index: u32,
+    mac: [u8; 6],
+    node: Ipv4Addr,
+) -> io::Result<()> {
+    let header = NeighbourHeader {
+        family: AddressFamily::Bridge,
+        ifindex: index,
+        state: NeighbourState::Other(STATIC_FORWARDING),
+        flags: NeighbourFlags::Own,
+        kind: RouteType::Unspec,
+    };
+    change_entry(socket, set, header, node.into(), mac)
+}
+
+/// An entry of a bridge that it has not learned, and will not forget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FixedEntry {
+    pub(crate) bridge: u32,
+    /// Where it leads: a port, or the bridge itself.
+    pub(crate) link: u32,
+    pub(crate) mac: [u8; 6],
+}
+
+/// Those of all bridges of the namespace, once for all VLANs; the links' own addresses are among them.
+pub(crate) fn fixed_entries(socket: &RouteSocket) -> io::Result<BTreeSet<FixedEntry>> {
+    let parse = |packet| {
+        let Packet::NewNeighbour(message) = packet else { return None };
+        let (mut bridge, mut mac) = (None, None);
+        for attribute in message.attributes {
+            match attribute {
+                NeighbourAttribute::Controller(index) => bridge = Some(index),
+                NeighbourAttribute::LinkLayerAddress(octets) => mac = octets.try_into().ok(),
+                _ => {}
+            }
+        }
+        let is_fixed = u16::from(message.header.state) & STATIC_FORWARDING != 0;
+        is_fixed.then_some(FixedEntry { bridge: bridge?, link: message.header.ifindex, mac: mac? })
+    };
+    let mut question = NeighbourMessage::default();
+    question.header.family = AddressFamily::Bridge;
+    socket.list(&Packet::GetNeighbour(question), parse).map(BTreeSet::from_iter)
+}
+
+/// Makes a bridge forget that a MAC address is behind one of its ports.
+pub(crate) fn unlearn(socket: &RouteSocket, port: u32, mac: [u8; 6]) -> io::Result<()> {
+    forget(socket, port, NeighbourFlags::Controller, mac)
+}
+
+/// Makes a bridge forget that a MAC address is its own.
+pub(crate) fn disown(socket: &RouteSocket, bridge: u32, mac: [u8; 6]) -> io::Result<()> {
+    forget(socket, bridge, NeighbourFlags::Own, mac)
+}
+
+fn forget(socket: &RouteSocket, link: u32, whose: NeighbourFlags, mac: [u8; 6]) -> io::Result<()> {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = link;
+    message.header.flags = whose;
+    message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
+    match socket.request(socket.handle.neighbours().del(message).execute()) {
+        Err(failure) if failure.raw_os_error() == Some(nix::libc::ENOENT) => Ok(()),
+        result => result,
+    }
+}
+
+fn change_entry(
+    socket: &RouteSocket,
+    set: bool,
+    header: NeighbourHeader,
+    address: IpAddr,
+    mac: [u8; 6],
+) -> io::Result<()> {
+    let destination = match address {
+        IpAddr::V4(address) => NeighbourAddress::Inet(address),
+        IpAddr::V6(address) => NeighbourAddress::Inet6(address),
+    };
+    let attributes =
+        vec![NeighbourAttribute::Destination(destination), NeighbourAttribute::LinkLayerAddress(mac.to_vec())];
+    let neighbours = socket.handle.neighbours();
+    if set {
+        let mut request = neighbours.add(header.ifindex, address).replace();
+        let message = request.message_mut();
+        message.header = header;
+        message.attributes = attributes;
+        socket.request(request.execute())
+    } else {
+        let mut message = NeighbourMessage::default();
+        message.header = header;
+        message.attributes = attributes;
+        socket.request(neighbours.del(message).execute())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_waits_for_ever_for_an_answer() {
+        let socket = RouteSocket::open().unwrap();
+        socket.runtime.block_on(async { tokio::time::pause() });
+        assert_eq!(socket.request(std::future::pending()).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+}

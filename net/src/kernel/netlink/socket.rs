@@ -1,0 +1,319 @@
+//! A blocking netlink socket for nftables and generic netlink: requests, dumps, and nftables' batches.
+//!
+//! Used by observe and apply. Invariant: a socket belongs for ever to the namespace it was opened
+//! in, so one is opened per namespace and then used from any thread. Answers are matched by
+//! sequence number, so what an abandoned request left behind is skipped.
+
+use std::cell::Cell;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::sys::socket::{self, MsgFlags, NetlinkAddr, sockopt};
+use nix::sys::time::{TimeVal, TimeValLike};
+use socket2::{Domain, Socket, Type};
+
+use super::wire::{self, Attributes, Message, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR};
+use crate::kernel::sys;
+
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
+const NLMSGERR_ATTR_MSG: u16 = 1;
+const NLM_F_CAPPED: u16 = 0x100;
+const NLM_F_ACK_TLVS: u16 = 0x200;
+
+/// How often a dump that the kernel changed under is read again.
+pub(super) const DUMP_ATTEMPTS: usize = 8;
+/// The kernel answers at once. Whoever waits for one that does not come holds the lock that every container's start needs.
+pub(super) const ANSWER: Duration = Duration::from_secs(10);
+
+/// Which part of the kernel to talk to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Protocol {
+    /// For the little that rtnetlink does not ask.
+    Route,
+    Netfilter,
+    Generic,
+    Xfrm,
+}
+
+/// An open socket.
+#[derive(Debug)]
+pub(crate) struct NetlinkSocket {
+    descriptor: OwnedFd,
+    sequence: Cell<u32>,
+}
+
+/// A refused message of a batch.
+#[derive(Debug)]
+pub(crate) struct BatchError {
+    /// Its position; `None` when the batch as a whole was refused.
+    pub(crate) index: Option<usize>,
+    pub(crate) source: io::Error,
+}
+
+impl NetlinkSocket {
+    /// Opens a socket in the namespace of the calling thread.
+    pub(crate) fn open(protocol: Protocol) -> io::Result<Self> {
+        let descriptor = bound(protocol, 0)?;
+        socket::setsockopt(&descriptor, sockopt::ReceiveTimeout, &TimeVal::seconds(ANSWER.as_secs().cast_signed()))?;
+        // Kernels without it answer with a bare error number, which is enough.
+        let _ = sys::enable_extended_acknowledgements(&descriptor);
+        Ok(Self { descriptor, sequence: Cell::new(0) })
+    }
+
+    /// Sends a request and waits until it was carried out.
+    pub(crate) fn request(&self, mut message: Message) -> io::Result<()> {
+        message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
+        self.exchange(message, |_, _| {})
+    }
+
+    /// Sends a request that is answered with one message, and returns its payload.
+    pub(crate) fn query(&self, mut message: Message) -> io::Result<Vec<u8>> {
+        message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
+        let mut answer = None;
+        self.exchange(message, |_, payload| answer = Some(payload.to_vec()))?;
+        answer.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
+    }
+
+    /// Asks for all objects of a kind; `each` gets their types and payloads.
+    pub(crate) fn dump(&self, mut message: Message) -> io::Result<Vec<Vec<u8>>> {
+        message.add_flags(wire::NLM_F_REQUEST | NLM_F_DUMP);
+        for _ in 0..DUMP_ATTEMPTS {
+            let (mut payloads, mut changed) = (Vec::new(), false);
+            self.exchange(message.clone(), |flags, payload| {
+                changed |= flags & NLM_F_DUMP_INTR != 0;
+                payloads.push(payload.to_vec());
+            })?;
+            if !changed {
+                return Ok(payloads);
+            }
+        }
+        Err(io::Error::from(io::ErrorKind::Interrupted))
+    }
+
+    /// Shows each of all objects of a kind, of which there may be too many to hold. What changes meanwhile may be missed.
+    pub(crate) fn scan(&self, mut message: Message, mut each: impl FnMut(&[u8])) -> io::Result<()> {
+        message.add_flags(wire::NLM_F_REQUEST | NLM_F_DUMP);
+        self.exchange(message, |_, payload| each(payload))
+    }
+
+    /// Sends messages as one nftables transaction between `begin` and `end`.
+    pub(crate) fn batch(&self, begin: Message, messages: Vec<Message>, end: Message) -> Result<(), BatchError> {
+        let whole = |source| BatchError { index: None, source };
+        let count = messages.len();
+        let first = self.next_sequence();
+        let mut datagram = begin.finish(first);
+        for mut message in messages {
+            message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
+            datagram.extend(message.finish(self.next_sequence()));
+        }
+        datagram.extend(end.finish(self.next_sequence()));
+        // The kernel takes the transaction as one datagram, and answers each of its messages.
+        let _ = socket::setsockopt(&self.descriptor, sockopt::SndBufForce, &(datagram.len() * 2).max(1 << 20));
+        let _ = socket::setsockopt(&self.descriptor, sockopt::RcvBufForce, &(count * 1024).max(1 << 20));
+        self.send(&datagram).map_err(whole)?;
+        let (mut answered, mut failure) = (0, None);
+        while answered < count {
+            let datagram = self.receive().map_err(whole)?;
+            for received in wire::messages(&datagram).filter(|received| received.kind == NLMSG_ERROR) {
+                let Some(index) = received.sequence.checked_sub(first).map(|offset| offset as usize) else { continue };
+                let result = outcome(received.flags, received.payload);
+                match (index, result) {
+                    (0, Err(source)) => return Err(whole(source)),
+                    (0, Ok(())) => {}
+                    (index, result) => {
+                        answered += 1;
+                        if let (None, Err(source)) = (&failure, result) {
+                            failure = Some(BatchError { index: Some(index - 1), source });
+                        }
+                    }
+                }
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn exchange(&self, message: Message, mut each: impl FnMut(u16, &[u8])) -> io::Result<()> {
+        let sequence = self.next_sequence();
+        self.send(&message.finish(sequence))?;
+        loop {
+            let datagram = self.receive()?;
+            for received in wire::messages(&datagram).filter(|received| received.sequence == sequence) {
+                match received.kind {
+                    NLMSG_ERROR => return outcome(received.flags, received.payload),
+                    NLMSG_DONE => return done(received.payload),
+                    _ => each(received.flags, received.payload),
+                }
+            }
+        }
+    }
+
+    /// How many messages were sent.
+    pub(crate) fn sent(&self) -> usize {
+        self.sequence.get() as usize
+    }
+
+    fn next_sequence(&self) -> u32 {
+        let next = self.sequence.get() + 1;
+        self.sequence.set(next);
+        next
+    }
+
+    fn send(&self, datagram: &[u8]) -> io::Result<()> {
+        let kernel = NetlinkAddr::new(0, 0);
+        let sent = retrying(|| socket::sendto(self.descriptor.as_raw_fd(), datagram, &kernel, MsgFlags::empty()))?;
+        if sent == datagram.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
+    }
+
+    fn receive(&self) -> io::Result<Vec<u8>> {
+        let descriptor = self.descriptor.as_raw_fd();
+        let peek = MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC;
+        let length = retrying(|| socket::recv(descriptor, &mut [0_u8; 0], peek))?;
+        let mut datagram = vec![0; length];
+        let received = retrying(|| socket::recv(descriptor, &mut datagram, MsgFlags::empty()))?;
+        datagram.truncate(received);
+        Ok(datagram)
+    }
+}
+
+/// A socket in the namespace of the calling thread that hears the groups whose bits are set.
+pub(super) fn bound(protocol: Protocol, groups: u32) -> io::Result<OwnedFd> {
+    let number = match protocol {
+        Protocol::Route => nix::libc::NETLINK_ROUTE,
+        Protocol::Netfilter => nix::libc::NETLINK_NETFILTER,
+        Protocol::Generic => nix::libc::NETLINK_GENERIC,
+        Protocol::Xfrm => nix::libc::NETLINK_XFRM,
+    };
+    // Which closes it in other programs; nix knows no protocol of IPsec.
+    let opened =
+        Socket::new(Domain::from(nix::libc::AF_NETLINK), Type::from(nix::libc::SOCK_RAW), Some(number.into()))?;
+    let descriptor = OwnedFd::from(opened);
+    socket::bind(descriptor.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+    Ok(descriptor)
+}
+
+fn retrying(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {
+    loop {
+        match call() {
+            Err(Errno::EINTR) => {}
+            Err(Errno::EAGAIN) => return Err(io::ErrorKind::TimedOut.into()),
+            result => return result.map_err(io::Error::from),
+        }
+    }
+}
+
+fn done(payload: &[u8]) -> io::Result<()> {
+    match error_number(payload) {
+        0 => Ok(()),
+        number => Err(io::Error::from_raw_os_error(number)),
+    }
+}
+
+fn error_number(payload: &[u8]) -> i32 {
+    payload
+        .get(..4)
+        .and_then(|octets| octets.try_into().ok())
+        .map_or(0, |octets| i32::from_ne_bytes(octets).wrapping_neg())
+}
+
+/// An acknowledgement: the error number, and the kernel's reason in words where it gives one.
+fn outcome(flags: u16, payload: &[u8]) -> io::Result<()> {
+    let number = error_number(payload);
+    if number == 0 {
+        return Ok(());
+    }
+    let plain = io::Error::from_raw_os_error(number);
+    if flags & NLM_F_ACK_TLVS == 0 {
+        return Err(plain);
+    }
+    // The refused message is repeated whole unless capped, then the attributes follow.
+    let request = payload.get(4..8).and_then(|octets| octets.try_into().ok()).map_or(0, u32::from_ne_bytes) as usize;
+    let repeated = if flags & NLM_F_CAPPED == 0 { request } else { wire::HEADER_LENGTH };
+    match Attributes::after(payload, 4 + repeated).get(NLMSGERR_ATTR_MSG) {
+        Some(reason) => Err(io::Error::new(plain.kind(), Refusal { number, reason: reason.string() })),
+        None => Err(plain),
+    }
+}
+
+/// A refusal with the kernel's reason.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    number: i32,
+    reason: String,
+}
+
+impl std::fmt::Display for Refusal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", io::Error::from_raw_os_error(self.number), self.reason)
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+/// The error number of a refusal, with or without a reason.
+pub(crate) fn errno(failure: &io::Error) -> Option<i32> {
+    let inner = failure.get_ref().and_then(|inner| inner.downcast_ref::<Refusal>());
+    inner.map(|refusal| refusal.number).or_else(|| failure.raw_os_error())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// A refusal as the kernel sends it: its number, the header of what it refuses, and a reason.
+    fn refusal(reason: &str) -> Vec<u8> {
+        let mut request = Message::new(0, 0, &[]).finish(1);
+        let mut words = Message::new(0, 0, &[]);
+        words.string(NLMSGERR_ATTR_MSG, reason);
+        request.extend(words.finish(1).split_off(wire::HEADER_LENGTH));
+        [&(-nix::libc::EBUSY).to_ne_bytes()[..], &request].concat()
+    }
+
+    #[test]
+    fn nobody_waits_for_ever_for_an_answer() {
+        const NLMSG_NOOP: u16 = 1;
+        let own = NetlinkSocket::open(Protocol::Route).unwrap();
+        let patience = socket::getsockopt(&own.descriptor, sockopt::ReceiveTimeout).unwrap();
+        assert_eq!(patience.num_seconds().unsigned_abs(), ANSWER.as_secs());
+        socket::setsockopt(&own.descriptor, sockopt::ReceiveTimeout, &TimeVal::milliseconds(10)).unwrap();
+        assert_eq!(own.dump(Message::new(NLMSG_NOOP, 0, &[])).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
+    fn an_interrupted_dump_is_repeated_but_not_for_ever() {
+        let dump = |interruptions: usize| {
+            // This kind of socket does not mind to which address something is sent.
+            let (family, kind) = (socket::AddressFamily::Unix, socket::SockType::SeqPacket);
+            let (descriptor, kernel) = socket::socketpair(family, kind, None, socket::SockFlag::SOCK_NONBLOCK).unwrap();
+            for (sequence, flags) in (1_u32..).zip(std::iter::repeat_n(NLM_F_DUMP_INTR, interruptions).chain([0])) {
+                let answers = [Message::new(16, flags, &sequence.to_be_bytes()), Message::new(NLMSG_DONE, 0, &[0; 4])];
+                let datagram = answers.map(|answer| answer.finish(sequence)).concat();
+                socket::send(kernel.as_raw_fd(), &datagram, MsgFlags::empty()).unwrap();
+            }
+            let own = NetlinkSocket { descriptor, sequence: Cell::new(0) };
+            own.dump(Message::new(18, 0, &[]))
+        };
+        assert_eq!(dump(2).unwrap(), [3_u32.to_be_bytes()]);
+        assert_eq!(dump(DUMP_ATTEMPTS).unwrap_err().kind(), io::ErrorKind::Interrupted);
+    }
+
+    #[test]
+    fn a_refusal_has_its_number_and_its_reason() {
+        let failure = outcome(NLM_F_ACK_TLVS | NLM_F_CAPPED, &refusal("in use")).unwrap_err();
+        assert_eq!(errno(&failure), Some(nix::libc::EBUSY));
+        assert!(failure.to_string().ends_with(": in use"), "{failure}");
+    }
+
+    #[test]
+    fn hostile_refusals_are_refusals_or_none() {
+        skep_test_support::fuzz_bytes::each(&[refusal("in use"), vec![0; 4]], |payload| {
+            for flags in [0, NLM_F_ACK_TLVS, NLM_F_ACK_TLVS | NLM_F_CAPPED] {
+                assert_eq!(outcome(flags, payload).is_err(), error_number(payload) != 0);
+            }
+            assert_eq!(done(payload).is_err(), error_number(payload) != 0);
+        });
+    }
+}

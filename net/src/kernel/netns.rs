@@ -1,0 +1,220 @@
+//! Network namespaces as files: made, entered and removed.
+//!
+//! Used by apply (making, removing), by the netlink sockets, and by shims that need a socket in
+//! their container's namespace. Invariant: when a call returns, the caller's thread is in the namespace that it
+//! was in.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::Path;
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::CloneFlags;
+
+use crate::error::{Error, Result};
+
+/// `NSFS_MAGIC` of linux/magic.h.
+const NSFS_MAGIC: i64 = 0x6e73_6673;
+
+/// The network namespace of the thread that looks.
+const OWN: &str = "/proc/thread-self/ns/net";
+
+/// Runs `work` inside the network namespace at `path`.
+///
+/// Sockets opened by `work` stay in that namespace, wherever they are used afterwards.
+///
+/// # Errors
+/// [`Error::Namespace`] when it cannot be entered, [`Error::NamespaceThread`] when `work` panics.
+pub fn in_namespace<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Result<T> {
+    let failed = |source| Error::Namespace { operation: "enter", path: path.to_owned(), source };
+    let file = File::open(path).map_err(failed)?;
+    if !is_namespace(path).map_err(failed)? {
+        return Err(failed(io::Error::from_raw_os_error(nix::libc::EINVAL)));
+    }
+    elsewhere(path, move || {
+        nix::sched::setns(&file, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
+        Ok(work())
+    })
+}
+
+/// Runs `work` inside the network namespace that a socket is in, on a thread of its own.
+pub(crate) fn beside<T: Send>(socket: impl AsFd, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let namespace = crate::kernel::sys::namespace_of(socket)?;
+    let enter = move || {
+        nix::sched::setns(&namespace, CloneFlags::CLONE_NEWNET)?;
+        work()
+    };
+    let ended = |_| io::Error::other("a thread in another network namespace has ended");
+    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, enter)?.join().map_err(ended)?)
+}
+
+/// Runs work that waits for event loops of its own (the routing sockets'), also when the caller is
+/// inside of one, where waiting for another is not allowed.
+pub(crate) fn outside_of_event_loops<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    if tokio::runtime::Handle::try_current().is_err() {
+        return work();
+    }
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, work).map_err(Error::NoThread)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Makes a namespace at `path`, unless there is one already. Returns whether it did.
+pub(crate) fn create(path: &Path) -> Result<bool> {
+    let failed = |source| Error::Namespace { operation: "create", path: path.to_owned(), source };
+    if exists(path) {
+        return Ok(false);
+    }
+    // A file without a mount is what a kill between these two lines leaves; it is mounted over.
+    create_file(path).map_err(failed)?;
+    elsewhere(path, move || {
+        nix::sched::unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
+        mount(Some(OWN), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(|errno| failed(errno.into()))
+    })?;
+    Ok(true)
+}
+
+/// Has `path` show a namespace that was made elsewhere.
+pub(crate) fn place(path: &Path, namespace: &OwnedFd) -> io::Result<()> {
+    create_file(path)?;
+    let opened = format!("/proc/self/fd/{}", namespace.as_raw_fd());
+    Ok(mount(Some(opened.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+}
+
+/// Removes the namespace's file. The kernel ends the namespace when no process is left in it.
+pub(crate) fn remove(path: &Path) -> Result<()> {
+    let failed = |source| Error::Namespace { operation: "remove", path: path.to_owned(), source };
+    while exists(path) {
+        umount2(path, MntFlags::MNT_DETACH).map_err(|errno| failed(errno.into()))?;
+    }
+    match remove_file(path) {
+        Err(failure) if failure.kind() != io::ErrorKind::NotFound => Err(failed(failure)),
+        _ => Ok(()),
+    }
+}
+
+/// Makes the file of a namespace, in a directory that is mounted over itself from its first file to its last: who has a copy
+/// of the machine's mounts and no business with namespaces lets go of all of them at once.
+fn create_file(path: &Path) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(directory)?;
+    let _lock = lock(directory)?;
+    if unmount_empty(directory)? {
+        mount(Some(directory), directory, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+        // First private, as the namespaces would be mounted below it, too, where the directory's own mount is shared; then
+        // shared, so that what is unmounted here goes from everybody's copy.
+        for propagation in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
+            mount(None::<&str>, directory, None::<&str>, propagation, None::<&str>)?;
+        }
+    }
+    File::options().create(true).truncate(false).write(true).open(path).map(drop)
+}
+
+fn remove_file(path: &Path) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(Path::new("/"));
+    let _lock = lock(directory)?;
+    fs::remove_file(path)?;
+    unmount_empty(directory).map(drop)
+}
+
+/// Ends the directory's own mount, also one that a killed command has left, if there is no file; returns whether there is none.
+fn unmount_empty(directory: &Path) -> io::Result<bool> {
+    let is_empty = fs::read_dir(directory)?.next().is_none();
+    while is_empty && umount2(directory, MntFlags::MNT_DETACH).is_ok() {}
+    Ok(is_empty)
+}
+
+/// Held until the file is dropped.
+fn lock(directory: &Path) -> io::Result<File> {
+    let file = File::open(directory)?;
+    file.lock()?;
+    Ok(file)
+}
+
+/// Whether there is a namespace at `path` (and not only a file left by a killed command).
+pub(crate) fn exists(path: &Path) -> bool {
+    is_namespace(path).unwrap_or(false)
+}
+
+fn is_namespace(path: &Path) -> io::Result<bool> {
+    let kind = nix::sys::statfs::statfs(path)?.filesystem_type();
+    Ok(kind.0 == NSFS_MAGIC)
+}
+
+/// Brings the thread back to a namespace when it is dropped.
+struct WayBack(File);
+
+impl WayBack {
+    /// To where the thread is now; `None` if it may leave that but not enter it, as an ordinary user the machine's.
+    fn try_out() -> Option<Self> {
+        let own = File::open(OWN).ok()?;
+        nix::sched::setns(&own, CloneFlags::CLONE_NEWNET).ok()?;
+        Some(Self(own))
+    }
+}
+
+impl Drop for WayBack {
+    fn drop(&mut self) {
+        if let Err(errno) = nix::sched::setns(&self.0, CloneFlags::CLONE_NEWNET) {
+            tracing::error!(%errno, "no way back to this program's network namespace");
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "it would go on to take a container's network for the host's"
+            )]
+            std::process::abort();
+        }
+    }
+}
+
+/// Runs work that leaves the thread in another namespace. To hand it to a new thread and to be woken by that takes longer than
+/// most of it, so that is for who cannot come back.
+fn elsewhere<T: Send>(path: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    if let Some(_back) = WayBack::try_out() {
+        return work();
+    }
+    let stranded = || Error::NamespaceThread { path: path.to_owned() };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("skep-netns".to_owned()).spawn_scoped(scope, work);
+        thread.map_err(|_| stranded())?.join().map_err(|_| stranded())?
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn the_lack_of_a_thread_is_an_error_that_passes() {
+        let asking = std::thread::spawn(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let _inside = runtime.enter();
+            // The kernel gives this thread no others then.
+            nix::sched::unshare(CloneFlags::CLONE_NEWPID).unwrap();
+            outside_of_event_loops(|| Ok(()))
+        });
+        assert!(asking.join().unwrap().unwrap_err().is_retryable());
+    }
+
+    #[test]
+    fn who_has_been_elsewhere_is_back_whatever_has_happened_there() {
+        let here = || fs::metadata(OWN).unwrap().ino();
+        let before = here();
+        let leave = || nix::sched::unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        let there = elsewhere(Path::new(OWN), || {
+            leave();
+            Ok(here())
+        });
+        assert_ne!(there.unwrap(), before);
+        assert_eq!(here(), before);
+        let failed: Result<()> = elsewhere(Path::new(OWN), || {
+            leave();
+            Err(Error::NamespaceThread { path: OWN.into() })
+        });
+        assert!(failed.is_err() && here() == before);
+    }
+}

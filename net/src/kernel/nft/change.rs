@@ -1,0 +1,143 @@
+//! Changing what differs between two states of our table, and nothing else: counters go on counting, and the cost is that of
+//! the change, however many services there are.
+//!
+//! Used by apply where it is known what the table holds. One transaction, as everywhere: a packet meets the old rules or the new
+//! ones. Each lookup goes by the elements as they are at its own moment, though, for which plans provide.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::encode;
+use super::table::digest_chain;
+use crate::kernel::netlink::{Message, NetlinkSocket};
+use crate::model::names::TABLE;
+use crate::model::ruleset::{Chain, Map, Ruleset, Value};
+
+/// Has `new` take the place of `old` in the table that has this digest, of which they may be excerpts. False where the table has
+/// to be replaced: the kernel has refused, or something differs that cannot be changed.
+pub(crate) fn change(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &Ruleset) -> bool {
+    let Some(messages) = messages(digest, old, new) else { return false };
+    let (begin, end) = encode::brackets();
+    let messages = messages.into_iter().map(|message| message.about(encode::number(new.layer))).collect();
+    match socket.batch(begin, messages, end) {
+        Ok(()) => true,
+        Err(failure) => {
+            tracing::debug!(error = %failure.source, message = failure.index, "the table is replaced instead");
+            false
+        }
+    }
+}
+
+/// The maps of a table by name, with their numbers.
+struct Maps<'a> {
+    /// Those that rules share.
+    named: BTreeMap<&'a str, (u32, &'a Map)>,
+    /// Each belongs to a rule.
+    anonymous: BTreeMap<&'a str, (u32, &'a Map)>,
+}
+
+impl<'a> Maps<'a> {
+    fn new(ruleset: &'a Ruleset) -> Self {
+        let all = (1..).zip(&ruleset.maps).map(|(id, map)| (map.name.as_str(), (id, map)));
+        let (anonymous, named) = all.partition(|(_, (_, map))| map.is_anonymous());
+        Self { named, anonymous }
+    }
+
+    /// Those that belong to the rules of a chain.
+    fn own(&self, chain: &'a Chain) -> Vec<(u32, &'a Map)> {
+        let used = chain.rules.iter().flatten().filter_map(|expression| expression.looked_up());
+        used.filter_map(|name| self.anonymous.get(name).copied()).collect()
+    }
+}
+
+/// The messages, in an order in which nothing is used that is not there; `None` where something is of another kind now.
+fn messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
+    let (old_chains, new_chains) = (by_name(&old.chains), by_name(&new.chains));
+    let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
+    let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_within(digest, old)));
+    let (old_time_outs, new_time_outs) = (old.time_outs(), new.time_outs());
+    let come = new_time_outs.difference(&old_time_outs);
+    let mut messages: Vec<Message> = come.map(|time_out| encode::add_time_out(TABLE, new.layer, *time_out)).collect();
+    // Whatever is removed makes who closes his socket wait for the kernel: containers that come only add elements.
+    if old_digest != new_digest {
+        messages.push(encode::add_chain(TABLE, &new_digest));
+    }
+    for (name, (id, map)) in &new_maps.named {
+        match old_maps.named.get(name) {
+            Some((_, old)) if (&old.key, old.data) != (&map.key, map.data) => return None,
+            Some(_) => {}
+            None => messages.push(encode::add_map(TABLE, map, *id)),
+        }
+    }
+    // Those that others lead to come first.
+    for chain in &new.chains {
+        let own = new_maps.own(chain);
+        messages.push(match old_chains.get(chain.name.as_str()) {
+            Some(known) if known.base != chain.base => return None,
+            Some(known) if known.rules == chain.rules && is_same(&old_maps.own(known), &own) => continue,
+            Some(_) => encode::flush_chain(TABLE, &chain.name),
+            None => encode::add_chain(TABLE, chain),
+        });
+        for (id, map) in own {
+            messages.push(encode::add_map(TABLE, map, id));
+            messages.extend(encode::add_elements(TABLE, map, id));
+        }
+        messages.extend(chain.rules.iter().map(|rule| encode::add_rule(TABLE, &chain.name, rule, &new.maps)));
+    }
+    for (name, (id, map)) in &new_maps.named {
+        let before = old_maps.named.get(name).map(|(_, map)| map.elements.as_slice()).unwrap_or_default();
+        let gone = missing(before, &map.elements).into_iter().map(|(key, _)| key).collect();
+        messages.extend(encode::remove_elements(TABLE, map, *id, gone));
+        let come = Map { elements: missing(&map.elements, before), ..Map::new(map.name.as_str(), &map.key, map.data) };
+        messages.extend(encode::add_elements(TABLE, &come, *id));
+    }
+    let gone: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();
+    messages.extend(gone.iter().map(|name| encode::flush_chain(TABLE, name)));
+    messages.extend(gone.iter().map(|name| encode::remove_chain(TABLE, name)));
+    let gone = old_maps.named.keys().filter(|name| !new_maps.named.contains_key(*name));
+    messages.extend(gone.map(|name| encode::remove_map(TABLE, name)));
+    let gone = old_time_outs.difference(&new_time_outs);
+    messages.extend(gone.map(|time_out| encode::remove_time_out(TABLE, *time_out)));
+    if old_digest != new_digest {
+        messages.push(encode::remove_chain(TABLE, &old_digest.name));
+    }
+    Some(messages)
+}
+
+fn by_name(chains: &[Chain]) -> BTreeMap<&str, &Chain> {
+    chains.iter().map(|chain| (chain.name.as_str(), chain)).collect()
+}
+
+fn is_same(old: &[(u32, &Map)], new: &[(u32, &Map)]) -> bool {
+    old.iter().map(|(_, map)| map).eq(new.iter().map(|(_, map)| map))
+}
+
+/// What is in the first and not in the second.
+fn missing(first: &[(Vec<u8>, Value)], second: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Value)> {
+    let known: BTreeSet<&(Vec<u8>, Value)> = second.iter().collect();
+    first.iter().filter(|element| !known.contains(element)).cloned().collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::plan::balance::tests::balancer;
+
+    /// Cost follows what changes: of a thousand services none but the changed one is spoken of.
+    #[test]
+    fn a_backend_that_goes_costs_the_same_among_any_number_of_services() {
+        let count = |services: u32| {
+            let backends =
+                |service: u32, last| (0..last).map(|end| Ipv4Addr::from(0x0a00_0000 + service * 16 + end)).collect();
+            let (old, new) = (
+                balancer(services, |service| backends(service, 10)),
+                balancer(services, |service| backends(service, if service == 5 { 9 } else { 10 })),
+            );
+            messages(old.digest(), &old, &new).unwrap().len()
+        };
+        assert_eq!(count(10), count(1000));
+        assert!(count(10) < 10, "{}", count(10));
+    }
+}

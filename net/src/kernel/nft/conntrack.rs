@@ -1,0 +1,235 @@
+//! Tracked connections (linux/netfilter/nfnetlink_conntrack.h): forgetting those that lead nowhere.
+//!
+//! Used after a change, since a connection keeps the translation it began with: without this, one
+//! to a backend that is gone would hang instead of being refused, and UDP would go astray for as
+//! long as somebody sends.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+
+use skep_common::PortProtocol;
+
+use crate::kernel::netlink::{Attributes, Message, NetlinkSocket};
+
+const NFNL_SUBSYS_CTNETLINK: u16 = 1;
+const IPCTNL_MSG_CT_GET: u16 = 1;
+const IPCTNL_MSG_CT_DELETE: u16 = 2;
+const IPCTNL_MSG_CT_GET_STATS: u16 = 5;
+const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+/// `TCP_CONNTRACK_TIME_WAIT`.
+const TIME_WAIT: u8 = 7;
+const CTA_FILTER: u16 = 25;
+const CTA_FILTER_ORIG_FLAGS: u16 = 1;
+const CTA_FILTER_REPLY_FLAGS: u16 = 2;
+/// `CTA_FILTER_F_CTA_IP_SRC` of net/netfilter/nf_internals.h.
+const BY_SOURCE: u32 = 1;
+/// `IPS_SEEN_REPLY`.
+const SEEN_REPLY: u32 = 2;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_TUPLE_ZONE: u16 = 3;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+const AF_UNSPEC: u8 = 0;
+const AF_INET: u8 = 2;
+const HEADER: usize = 4;
+
+/// What a connection is told by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Connection {
+    pub(crate) protocol: u8,
+    /// Who has begun it.
+    pub(crate) source: IpAddr,
+    /// As whom he appears, after translation.
+    pub(crate) answered_to: IpAddr,
+    /// Where it was addressed.
+    pub(crate) destination: IpAddr,
+    pub(crate) destination_port: u16,
+    /// Who answers it, after translation.
+    pub(crate) answered_by: IpAddr,
+    pub(crate) answered_at_port: u16,
+    /// Whether he has.
+    pub(crate) is_answered: bool,
+}
+
+impl Connection {
+    pub(crate) fn is_udp(&self) -> bool {
+        self.protocol == PortProtocol::Udp.number()
+    }
+
+    /// Whether it leads to another address than it was addressed to.
+    pub(crate) fn is_led_on(&self) -> bool {
+        self.destination != self.answered_by
+    }
+}
+
+/// Forgets the connections for which this holds. Returns how many they were. Where it holds for none but those `answered_by` one
+/// address, the kernel tells of no others (from Linux 5.8 on), which takes a small part of the time.
+pub(crate) fn forget(
+    socket: &NetlinkSocket,
+    answered_by: Option<Ipv4Addr>,
+    is_stale: impl Fn(&Connection) -> bool,
+) -> io::Result<usize> {
+    // The kernel looks through one table for all namespaces, for ten milliseconds where that is empty.
+    if count(socket) == Some(0) {
+        return Ok(0);
+    }
+    let mut stale = Vec::new();
+    // A busy machine tracks half a million of them.
+    socket.scan(answered_by.map_or_else(|| message(IPCTNL_MSG_CT_GET, AF_UNSPEC), only), |payload| {
+        let attributes = Attributes::after(payload, HEADER);
+        if !has_ended(attributes) && parse(attributes).is_some_and(|it| is_stale(&it)) {
+            stale.push(payload.to_vec());
+        }
+    })?;
+    let mut forgotten = 0;
+    for payload in stale {
+        let Some(original) = Attributes::after(&payload, HEADER).get(CTA_TUPLE_ORIG) else { continue };
+        let mut request = message(IPCTNL_MSG_CT_DELETE, payload.first().copied().unwrap_or(AF_UNSPEC));
+        request.nest(CTA_TUPLE_ORIG, |nest| {
+            for part in original.nested() {
+                if part.kind == CTA_TUPLE_ZONE {
+                    nest.bytes(part.kind, part.payload);
+                    continue;
+                }
+                nest.nest(part.kind, |inner| {
+                    for value in part.nested() {
+                        inner.bytes(value.kind, value.payload);
+                    }
+                });
+            }
+        });
+        // One that ended by itself meanwhile is as good as forgotten.
+        forgotten += usize::from(socket.request(request).is_ok());
+    }
+    Ok(forgotten)
+}
+
+/// Asks for the connections that one address answers. Not of IPv6, whose addresses many kernels compare the wrong way round.
+fn only(answered_by: Ipv4Addr) -> Message {
+    let mut request = message(IPCTNL_MSG_CT_GET, AF_INET);
+    request.nest(CTA_TUPLE_REPLY, |tuple| {
+        tuple.nest(CTA_TUPLE_IP, |addresses| addresses.bytes(CTA_IP_V4_SRC, &answered_by.octets()));
+    });
+    request.nest(CTA_FILTER, |filter| {
+        filter.u32(CTA_FILTER_ORIG_FLAGS, 0);
+        filter.u32(CTA_FILTER_REPLY_FLAGS, BY_SOURCE);
+    });
+    request
+}
+
+/// How many connections the socket's namespace tracks, if the kernel tells.
+fn count(socket: &NetlinkSocket) -> Option<u32> {
+    let told = socket.query(message(IPCTNL_MSG_CT_GET_STATS, AF_UNSPEC)).ok()?;
+    Attributes::after(&told, HEADER).get(CTA_STATS_GLOBAL_ENTRIES)?.u32_be()
+}
+
+/// With the header that every netfilter message has: first the address family, of which `AF_UNSPEC` is all.
+fn message(kind: u16, family: u8) -> Message {
+    Message::new(NFNL_SUBSYS_CTNETLINK << 8 | kind, 0, &[family, 0, 0, 0])
+}
+
+/// One of a connection's addresses, which has another number in each family.
+fn address(tuple: Attributes<'_>, ipv4: u16, ipv6: u16) -> Option<IpAddr> {
+    let addresses = tuple.get(CTA_TUPLE_IP)?.nested();
+    let ipv6 = || Some(IpAddr::from(<[u8; 16]>::try_from(addresses.get(ipv6)?.payload).ok()?));
+    addresses.get(ipv4).and_then(|address| address.ipv4()).map(IpAddr::from).or_else(ipv6)
+}
+
+/// One of its ports, where its protocol has any.
+fn port(tuple: Attributes<'_>, which: u16) -> Option<u16> {
+    tuple.get(CTA_TUPLE_PROTO)?.nested().get(which)?.payload.try_into().ok().map(u16::from_be_bytes)
+}
+
+/// Whether both sides have closed it, as they have nearly all of a busy server's. Whoever takes its ports again begins another.
+fn has_ended(attributes: Attributes<'_>) -> bool {
+    let tcp = attributes.get(CTA_PROTOINFO).and_then(|info| info.nested().get(CTA_PROTOINFO_TCP));
+    tcp.and_then(|tcp| tcp.nested().get(CTA_PROTOINFO_TCP_STATE)).is_some_and(|state| state.payload == [TIME_WAIT])
+}
+
+fn parse(attributes: Attributes<'_>) -> Option<Connection> {
+    let original = attributes.get(CTA_TUPLE_ORIG)?.nested();
+    let reply = attributes.get(CTA_TUPLE_REPLY)?.nested();
+    let protocol = original.get(CTA_TUPLE_PROTO)?.nested();
+    Some(Connection {
+        protocol: *protocol.get(CTA_PROTO_NUM)?.payload.first()?,
+        source: address(original, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        answered_to: address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        destination: address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        destination_port: port(original, CTA_PROTO_DST_PORT).unwrap_or(0),
+        answered_by: address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        answered_at_port: port(reply, CTA_PROTO_SRC_PORT).unwrap_or(0),
+        is_answered: attributes.get(CTA_STATUS)?.u32_be()? & SEEN_REPLY != 0,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::kernel::netlink::wire::HEADER_LENGTH;
+
+    const ESTABLISHED: u8 = 3;
+
+    /// Somebody's connection to port 80 of 10.0.0.2, which 10.0.0.7 answers.
+    fn connection(state: u8) -> Vec<u8> {
+        let mut message = message(0, AF_INET);
+        for (kind, from, to) in
+            [(CTA_TUPLE_ORIG, [10_u8, 0, 0, 1], [10_u8, 0, 0, 2]), (CTA_TUPLE_REPLY, [10, 0, 0, 7], [10, 0, 0, 1])]
+        {
+            message.nest(kind, |tuple| {
+                tuple.nest(CTA_TUPLE_IP, |addresses| {
+                    addresses.bytes(CTA_IP_V4_SRC, &from);
+                    addresses.bytes(CTA_IP_V4_DST, &to);
+                });
+                tuple.nest(CTA_TUPLE_PROTO, |protocol| {
+                    protocol.bytes(CTA_PROTO_NUM, &[6]);
+                    protocol.u16_be(CTA_PROTO_SRC_PORT, 81);
+                    protocol.u16_be(CTA_PROTO_DST_PORT, 80);
+                });
+            });
+        }
+        message.u32_be(CTA_STATUS, SEEN_REPLY);
+        message.nest(CTA_PROTOINFO, |info| {
+            info.nest(CTA_PROTOINFO_TCP, |tcp| tcp.bytes(CTA_PROTOINFO_TCP_STATE, &[state]));
+        });
+        message.finish(1).split_off(HEADER_LENGTH)
+    }
+
+    #[test]
+    fn a_connection_is_read_as_the_kernel_tells_it() {
+        let expected = Connection {
+            protocol: 6,
+            source: Ipv4Addr::new(10, 0, 0, 1).into(),
+            answered_to: Ipv4Addr::new(10, 0, 0, 1).into(),
+            destination: Ipv4Addr::new(10, 0, 0, 2).into(),
+            destination_port: 80,
+            answered_by: Ipv4Addr::new(10, 0, 0, 7).into(),
+            answered_at_port: 81,
+            is_answered: true,
+        };
+        assert_eq!(parse(Attributes::after(&connection(ESTABLISHED), HEADER)), Some(expected));
+        let ended = [ESTABLISHED, TIME_WAIT].map(|state| has_ended(Attributes::after(&connection(state), HEADER)));
+        assert_eq!(ended, [false, true]);
+    }
+
+    #[test]
+    fn hostile_connections_are_read_or_passed_over() {
+        skep_test_support::fuzz_bytes::each(&[connection(ESTABLISHED)], |payload| {
+            let attributes = Attributes::after(payload, HEADER);
+            _ = (parse(attributes), has_ended(attributes));
+        });
+    }
+}

@@ -1,0 +1,556 @@
+//! nftables messages and expressions, octet for octet (linux/netfilter/nf_tables.h).
+//!
+//! Used by `table` and `foreign`. Invariant: only what `ruleset` can say is written, in the form
+//! that kernels from 4.18 on take.
+
+use skep_common::PortProtocol;
+
+use crate::kernel::netlink::Message;
+use crate::kernel::netlink::wire::{Attribute, Attributes};
+use crate::kernel::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
+use crate::model::ruleset::{
+    Base, Chain, Data, Expression, Key, Map, Rule, TRANSPORT_HEADER, TimeOut, Value, Verdict, port_word,
+};
+use crate::model::{Family, Layer};
+
+const NFNL_SUBSYS_NFTABLES: u16 = 10;
+const NFNL_MSG_BATCH_BEGIN: u16 = 0x10;
+const NFNL_MSG_BATCH_END: u16 = 0x11;
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_BRIDGE: u8 = 7;
+const NFPROTO_IPV6: u8 = 10;
+
+pub(super) const NFT_MSG_NEWTABLE: u16 = 0;
+pub(super) const NFT_MSG_GETTABLE: u16 = 1;
+pub(super) const NFT_MSG_DELTABLE: u16 = 2;
+const NFT_MSG_NEWCHAIN: u16 = 3;
+pub(super) const NFT_MSG_GETCHAIN: u16 = 4;
+pub(super) const NFT_MSG_NEWRULE: u16 = 6;
+pub(super) const NFT_MSG_GETRULE: u16 = 7;
+pub(super) const NFT_MSG_DELRULE: u16 = 8;
+const NFT_MSG_NEWSET: u16 = 9;
+const NFT_MSG_DELCHAIN: u16 = 5;
+const NFT_MSG_DELSET: u16 = 11;
+const NFT_MSG_NEWSETELEM: u16 = 12;
+const NFT_MSG_GETSETELEM: u16 = 13;
+const NFT_MSG_DELSETELEM: u16 = 14;
+const NFT_MSG_NEWOBJ: u16 = 18;
+const NFT_MSG_DELOBJ: u16 = 20;
+
+pub(super) const NFTA_TABLE_NAME: u16 = 1;
+pub(super) const NFTA_TABLE_FLAGS: u16 = 2;
+pub(super) const NFTA_CHAIN_TABLE: u16 = 1;
+pub(super) const NFTA_CHAIN_NAME: u16 = 3;
+pub(super) const NFTA_CHAIN_HOOK: u16 = 4;
+pub(super) const NFTA_CHAIN_POLICY: u16 = 5;
+const NFTA_CHAIN_TYPE: u16 = 7;
+pub(super) const NFTA_HOOK_HOOKNUM: u16 = 1;
+const NFTA_HOOK_PRIORITY: u16 = 2;
+pub(super) const NFTA_RULE_TABLE: u16 = 1;
+pub(super) const NFTA_RULE_CHAIN: u16 = 2;
+pub(super) const NFTA_RULE_HANDLE: u16 = 3;
+pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;
+pub(super) const NFTA_RULE_USERDATA: u16 = 7;
+/// What each rule of our tables carries, in the form of the nft tool's notes (kind, length, content), which shows only those of
+/// kinds that it knows. A rule that somebody puts in the place of ours has none.
+pub(super) const OURS: [u8; 6] = *b"s\x04skep";
+const NFTA_LIST_ELEM: u16 = 1;
+pub(super) const NFTA_EXPR_NAME: u16 = 1;
+pub(super) const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_DATA_VALUE: u16 = 1;
+pub(super) const NFTA_DATA_VERDICT: u16 = 2;
+pub(super) const NFTA_VERDICT_CODE: u16 = 1;
+const NFTA_VERDICT_CHAIN: u16 = 2;
+
+const NFTA_OBJ_TABLE: u16 = 1;
+const NFTA_OBJ_NAME: u16 = 2;
+const NFTA_OBJ_TYPE: u16 = 3;
+const NFTA_OBJ_DATA: u16 = 4;
+const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
+const NFTA_CT_TIMEOUT_L3PROTO: u16 = 1;
+const NFTA_CT_TIMEOUT_L4PROTO: u16 = 2;
+const NFTA_CT_TIMEOUT_DATA: u16 = 3;
+/// `CTA_TIMEOUT_TCP_ESTABLISHED` (linux/netfilter/nfnetlink_cttimeout.h).
+const TCP_STATES: &[u16] = &[3];
+/// `CTA_TIMEOUT_UDP_UNREPLIED` and `CTA_TIMEOUT_UDP_REPLIED`.
+const UDP_STATES: &[u16] = &[1, 2];
+const NFTA_OBJREF_IMM_TYPE: u16 = 1;
+const NFTA_OBJREF_IMM_NAME: u16 = 2;
+const NFTA_NAT_FLAGS: u16 = 7;
+const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
+const NFTA_CT_KEY: u16 = 2;
+const NFTA_CT_DIRECTION: u16 = 3;
+const NFTA_CT_SREG: u16 = 4;
+const NFT_CT_MARK: u32 = 3;
+const NFT_CT_ZONE: u32 = 17;
+const IP_CT_DIR_ORIGINAL: u8 = 0;
+const NFTA_LOOKUP_FLAGS: u16 = 5;
+const NFT_LOOKUP_F_INV: u32 = 1;
+const NFTA_SET_USERDATA: u16 = 13;
+/// For the nft tool, which shows keys: octet order (0), four octets, of this host (1). It reads names so, too.
+const HOST_ORDER: [u8; 6] = [0, 4, 1, 0, 0, 0];
+const NFT_SET_ANONYMOUS: u32 = 0x1;
+const NFT_SET_CONSTANT: u32 = 0x2;
+const NFT_SET_MAP: u32 = 0x8;
+/// The kernel numbers maps of this name; they belong to the one rule that uses them.
+const ANONYMOUS: &str = "__map%d";
+const NFT_DATA_VERDICT_TYPE: u32 = 0xffff_ff00;
+/// `NFT_REG32_00`: word n is register 8 + n.
+const FIRST_WORD: u32 = 8;
+
+/// What netfilter calls a layer.
+pub(super) fn number(layer: Layer) -> u8 {
+    match layer {
+        Layer::Packets(Family::Ipv4) => NFPROTO_IPV4,
+        Layer::Packets(Family::Ipv6) => NFPROTO_IPV6,
+        Layer::Frames => NFPROTO_BRIDGE,
+    }
+}
+
+/// An nftables message: type, and the header every netfilter message has. For IPv4, until it is said to be
+/// [`about`](Message::about) another family.
+pub(super) fn message(kind: u16, flags: u16) -> Message {
+    Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, &[NFPROTO_IPV4, 0, 0, 0])
+}
+
+/// The same for objects of every family.
+pub(super) fn message_of_any_family(kind: u16) -> Message {
+    message_of_family(kind, 0)
+}
+
+/// The same for objects of one family, by its number.
+pub(super) fn message_of_family(kind: u16, family: u8) -> Message {
+    Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, 0, &[family, 0, 0, 0])
+}
+
+/// The brackets of a transaction.
+pub(super) fn brackets() -> (Message, Message) {
+    let subsystem = NFNL_SUBSYS_NFTABLES.to_be_bytes();
+    let header = [0, 0, subsystem[0], subsystem[1]];
+    let bracket = |kind| Message::new(kind, crate::kernel::netlink::wire::NLM_F_REQUEST, &header);
+    (bracket(NFNL_MSG_BATCH_BEGIN), bracket(NFNL_MSG_BATCH_END))
+}
+
+pub(super) fn add_table(name: &str) -> Message {
+    let mut request = message(NFT_MSG_NEWTABLE, NLM_F_CREATE);
+    request.string(NFTA_TABLE_NAME, name);
+    request
+}
+
+pub(super) fn remove_table(name: &str) -> Message {
+    let mut request = message(NFT_MSG_DELTABLE, 0);
+    request.string(NFTA_TABLE_NAME, name);
+    request
+}
+
+pub(super) fn add_chain(table: &str, chain: &Chain) -> Message {
+    let mut request = message(NFT_MSG_NEWCHAIN, NLM_F_CREATE);
+    request.string(NFTA_CHAIN_TABLE, table);
+    request.string(NFTA_CHAIN_NAME, &chain.name);
+    if let Some(Base { kind, hook, priority }) = chain.base {
+        request.nest(NFTA_CHAIN_HOOK, |nest| {
+            nest.u32_be(NFTA_HOOK_HOOKNUM, hook as u32);
+            nest.bytes(NFTA_HOOK_PRIORITY, &priority.to_be_bytes());
+        });
+        request.u32_be(NFTA_CHAIN_POLICY, 1);
+        request.string(NFTA_CHAIN_TYPE, kind);
+    }
+    request
+}
+
+pub(super) fn remove_chain(table: &str, name: &str) -> Message {
+    let mut request = message(NFT_MSG_DELCHAIN, 0);
+    request.string(NFTA_CHAIN_TABLE, table);
+    request.string(NFTA_CHAIN_NAME, name);
+    request
+}
+
+/// Removes all rules of a chain.
+pub(super) fn flush_chain(table: &str, name: &str) -> Message {
+    let mut request = message(NFT_MSG_DELRULE, 0);
+    request.string(NFTA_RULE_TABLE, table);
+    request.string(NFTA_RULE_CHAIN, name);
+    request
+}
+
+pub(super) fn remove_map(table: &str, name: &str) -> Message {
+    let mut request = message(NFT_MSG_DELSET, 0);
+    request.string(1, table);
+    request.string(2, name);
+    request
+}
+
+/// The object that rules name to set a time-out.
+pub(super) fn add_time_out(table: &str, layer: Layer, time_out: TimeOut) -> Message {
+    let states = match time_out.protocol {
+        PortProtocol::Tcp => TCP_STATES,
+        PortProtocol::Udp => UDP_STATES,
+        PortProtocol::Sctp => &[],
+    };
+    let mut request = time_out_message(NFT_MSG_NEWOBJ, NLM_F_CREATE, table, time_out);
+    request.nest(NFTA_OBJ_DATA, |data| {
+        data.u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(number(layer)));
+        data.bytes(NFTA_CT_TIMEOUT_L4PROTO, &[time_out.protocol.number()]);
+        data.nest(NFTA_CT_TIMEOUT_DATA, |seconds| {
+            states.iter().for_each(|state| seconds.u32_be(*state, time_out.seconds));
+        });
+    });
+    request
+}
+
+/// Removes it, which no rule may name any more.
+pub(super) fn remove_time_out(table: &str, time_out: TimeOut) -> Message {
+    time_out_message(NFT_MSG_DELOBJ, 0, table, time_out)
+}
+
+fn time_out_message(kind: u16, flags: u16, table: &str, time_out: TimeOut) -> Message {
+    let mut request = message(kind, flags);
+    request.string(NFTA_OBJ_TABLE, table);
+    request.string(NFTA_OBJ_NAME, &time_out.name());
+    request.u32_be(NFTA_OBJ_TYPE, NFT_OBJECT_CT_TIMEOUT);
+    request
+}
+
+/// A rule behind the others of a chain; `maps` are those of its table, numbered from 1.
+pub(super) fn add_rule(table: &str, chain: &str, rule: &Rule, maps: &[Map]) -> Message {
+    let mut request = message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND);
+    request.string(NFTA_RULE_TABLE, table);
+    request.string(NFTA_RULE_CHAIN, chain);
+    expressions(&mut request, rule, maps);
+    request.bytes(NFTA_RULE_USERDATA, &OURS);
+    request
+}
+
+fn kernel_name(map: &Map) -> &str {
+    if map.is_anonymous() { ANONYMOUS } else { &map.name }
+}
+
+/// A rule before all others of a chain, with a tag by which it is found again.
+pub(super) fn prepend_tagged_rule(table: &str, chain: &str, rule: &Rule, tag: &str) -> Message {
+    let mut request = message(NFT_MSG_NEWRULE, NLM_F_CREATE);
+    request.string(NFTA_RULE_TABLE, table);
+    request.string(NFTA_RULE_CHAIN, chain);
+    expressions(&mut request, rule, &[]);
+    request.bytes(NFTA_RULE_USERDATA, &user_data(tag));
+    request
+}
+
+/// A comment as the nft tool writes and shows it: type 0, length, text with NUL.
+pub(super) fn user_data(comment: &str) -> Vec<u8> {
+    let length = u8::try_from(comment.len() + 1).unwrap_or(u8::MAX);
+    let mut octets = vec![0, length];
+    octets.extend_from_slice(comment.as_bytes());
+    octets.push(0);
+    octets
+}
+
+fn key_type(key: Key) -> (u32, u32) {
+    match key {
+        Key::Address => (7, 4),
+        Key::Ipv6Address => (8, 16),
+        Key::Protocol => (12, 4),
+        Key::Port => (13, 4),
+        Key::Mark => (19, 4),
+        Key::Number => (4, 4),
+        Key::Link => (41, 16),
+        Key::Mac => (9, 8),
+    }
+}
+
+pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
+    // A lone short key has its own length; in a concatenation each part fills its words.
+    let alone = |key: &Key| match key {
+        Key::Protocol => 1,
+        Key::Port => 2,
+        Key::Mac => 6,
+        other => key_type(*other).1,
+    };
+    let length = match map.key.as_slice() {
+        [key] => alone(key),
+        keys => keys.iter().map(|key| key_type(*key).1).sum(),
+    };
+    let kind = map.key.iter().fold(0, |kind, key| kind << 6 | key_type(*key).0);
+    let data = match map.data {
+        Data::None => None,
+        Data::Address => Some((7, 4)),
+        Data::Ipv6Address => Some((8, 16)),
+        Data::AddressAndPort => Some((7 << 6 | 13, 8)),
+        Data::Ipv6AddressAndPort => Some((8 << 6 | 13, 20)),
+        Data::Port => Some((13, 2)),
+        Data::Mark => Some((19, 4)),
+        Data::Verdict => Some((NFT_DATA_VERDICT_TYPE, 0)),
+    };
+    let mut request = message(NFT_MSG_NEWSET, NLM_F_CREATE);
+    let anonymous = if map.is_anonymous() { NFT_SET_ANONYMOUS | NFT_SET_CONSTANT } else { 0 };
+    request.string(1, table);
+    request.string(2, kernel_name(map));
+    request.u32_be(3, anonymous | if data.is_some() { NFT_SET_MAP } else { 0 });
+    request.u32_be(4, kind);
+    request.u32_be(5, length);
+    if let Some((kind, length)) = data {
+        request.u32_be(6, kind);
+        request.u32_be(7, length);
+    }
+    request.u32_be(10, id);
+    if matches!(map.key[..], [Key::Number | Key::Link | Key::Mark]) {
+        request.bytes(NFTA_SET_USERDATA, &HOST_ORDER);
+    }
+    request
+}
+
+/// The elements of a map, in as many messages as their lengths (16 bits) need.
+pub(super) fn add_elements(table: &str, map: &Map, id: u32) -> Vec<Message> {
+    elements(&message(NFT_MSG_NEWSETELEM, NLM_F_CREATE), table, map, id, &map.elements)
+}
+
+/// Removes elements from a map, by their keys.
+pub(super) fn remove_elements(table: &str, map: &Map, id: u32, keys: Vec<Vec<u8>>) -> Vec<Message> {
+    let keys: Vec<(Vec<u8>, Value)> = keys.into_iter().map(|key| (key, Value::None)).collect();
+    elements(&message(NFT_MSG_DELSETELEM, 0), table, map, id, &keys)
+}
+
+fn elements(begin: &Message, table: &str, map: &Map, id: u32, all: &[(Vec<u8>, Value)]) -> Vec<Message> {
+    let one = |elements: &[(Vec<u8>, Value)]| {
+        let mut request = begin.clone();
+        request.string(1, table);
+        request.string(2, kernel_name(map));
+        request.u32_be(4, id);
+        request.nest(3, |list| {
+            for (key, value) in elements {
+                list.nest(NFTA_LIST_ELEM, |element| {
+                    element.nest(1, |nest| nest.bytes(NFTA_DATA_VALUE, key));
+                    match value {
+                        Value::None => {}
+                        Value::Octets(octets) => element.nest(2, |nest| nest.bytes(NFTA_DATA_VALUE, octets)),
+                        Value::Verdict(verdict) => element.nest(2, |nest| put_verdict(nest, verdict)),
+                    }
+                });
+            }
+        });
+        request
+    };
+    all.chunks(400).map(one).collect()
+}
+
+/// Asks for what a map holds.
+pub(super) fn list_elements(table: &str, map: &str) -> Message {
+    let mut request = message(NFT_MSG_GETSETELEM, 0);
+    request.string(1, table);
+    request.string(2, map);
+    request
+}
+
+/// The elements in an answer: each key, and its value's octets (of a verdict: its number, and the chain).
+pub(super) fn read_elements(answer: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let read = |element: Attributes<'_>| {
+        let key = element.get(1)?.nested().get(NFTA_DATA_VALUE)?.payload.to_vec();
+        let data = element.get(2).map(Attribute::nested);
+        let value = data.and_then(|data| data.get(NFTA_DATA_VALUE)).map(|value| value.payload.to_vec());
+        let verdict = data.and_then(|data| data.get(NFTA_DATA_VERDICT)).map(Attribute::nested).map(|verdict| {
+            let code = verdict.get(NFTA_VERDICT_CODE).map(|code| code.payload.to_vec()).unwrap_or_default();
+            let chain = verdict.get(NFTA_VERDICT_CHAIN).map(Attribute::string).unwrap_or_default();
+            [code, chain.into_bytes()].concat()
+        });
+        Some((key, value.or(verdict).unwrap_or_default()))
+    };
+    answer.get(3).into_iter().flat_map(Attribute::nested).filter_map(|element| read(element.nested())).collect()
+}
+
+fn expressions(request: &mut Message, rule: &Rule, maps: &[Map]) {
+    request.nest(NFTA_RULE_EXPRESSIONS, |list| {
+        for expression in rule {
+            list.nest(NFTA_LIST_ELEM, |element| {
+                element.string(NFTA_EXPR_NAME, name(expression));
+                element.nest(NFTA_EXPR_DATA, |data| put(data, expression, maps));
+            });
+        }
+    });
+}
+
+fn name(expression: &Expression) -> &'static str {
+    match expression {
+        Expression::Meta { .. } | Expression::SetMark { .. } => "meta",
+        Expression::Conntrack { .. } | Expression::SetConnectionMark { .. } | Expression::SetZone { .. } => "ct",
+        Expression::SetTimeOut(_) => "objref",
+        Expression::DestinationType { .. } => "fib",
+        Expression::Route { .. } => "rt",
+        Expression::Payload { .. } | Expression::SetPort { .. } => "payload",
+        Expression::Compare { .. } => "cmp",
+        Expression::Mask { .. } => "bitwise",
+        Expression::Immediate { .. } | Expression::Verdict(_) => "immediate",
+        Expression::NumberGenerator { .. } => "numgen",
+        Expression::Hash { .. } => "hash",
+        Expression::InSet { .. }
+        | Expression::NotInSet { .. }
+        | Expression::InMap { .. }
+        | Expression::PortInMap { .. }
+        | Expression::VerdictMap { .. } => "lookup",
+        Expression::Dnat { .. } | Expression::Snat { .. } => "nat",
+        Expression::Masquerade => "masq",
+    }
+}
+
+/// Base, offset, length, source, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`: by that the kernel finds the checksum itself, and leaves a
+/// datagram without one so.
+fn put_port(data: &mut Message, offset: u32) {
+    for (kind, value) in [(2, TRANSPORT_HEADER), (3, offset), (4, 2), (5, FIRST_WORD), (8, 1)] {
+        data.u32_be(kind, value);
+    }
+}
+
+fn put(data: &mut Message, expression: &Expression, maps: &[Map]) {
+    match expression {
+        Expression::Meta { key, word } | Expression::Conntrack { key, word } | Expression::Route { key, word } => {
+            data.u32_be(1, FIRST_WORD + word);
+            data.u32_be(2, *key);
+        }
+        Expression::SetMark { word } => {
+            data.u32_be(2, 3);
+            data.u32_be(3, FIRST_WORD + word);
+        }
+        Expression::SetConnectionMark { word } => {
+            data.u32_be(NFTA_CT_KEY, NFT_CT_MARK);
+            data.u32_be(NFTA_CT_SREG, FIRST_WORD + word);
+        }
+        Expression::SetZone { word } => {
+            data.u32_be(NFTA_CT_KEY, NFT_CT_ZONE);
+            data.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+            data.u32_be(NFTA_CT_SREG, FIRST_WORD + word);
+        }
+        Expression::SetTimeOut(time_out) => {
+            data.u32_be(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_TIMEOUT);
+            data.string(NFTA_OBJREF_IMM_NAME, &time_out.name());
+        }
+        Expression::DestinationType { word } => {
+            data.u32_be(1, FIRST_WORD + word);
+            data.u32_be(2, 3);
+            data.u32_be(3, 2);
+        }
+        Expression::Payload { base, offset, length, word } => {
+            for (kind, value) in [(1, FIRST_WORD + word), (2, *base), (3, *offset), (4, *length)] {
+                data.u32_be(kind, value);
+            }
+        }
+        Expression::SetPort { offset } => put_port(data, *offset),
+        Expression::Compare { equal, value } => {
+            data.u32_be(1, FIRST_WORD);
+            data.u32_be(2, u32::from(!equal));
+            data.nest(3, |nest| nest.bytes(NFTA_DATA_VALUE, value));
+        }
+        Expression::Mask { mask } => {
+            data.u32_be(1, FIRST_WORD);
+            data.u32_be(2, FIRST_WORD);
+            data.u32_be(3, u32::try_from(mask.len()).unwrap_or(u32::MAX));
+            data.nest(4, |nest| nest.bytes(NFTA_DATA_VALUE, mask));
+            data.nest(5, |nest| nest.bytes(NFTA_DATA_VALUE, &vec![0; mask.len()]));
+        }
+        Expression::Immediate { word, value } => {
+            data.u32_be(1, FIRST_WORD + word);
+            data.nest(2, |nest| nest.bytes(NFTA_DATA_VALUE, value));
+        }
+        Expression::NumberGenerator { modulus, offset } => {
+            data.u32_be(1, FIRST_WORD);
+            data.u32_be(2, *modulus);
+            data.u32_be(3, 0);
+            data.u32_be(4, *offset);
+        }
+        Expression::Hash { words, modulus, offset } => {
+            // Source, target, length, modulus, seed, offset. Without a seed the kernel takes another on each machine.
+            for (kind, value) in [(1, FIRST_WORD), (2, FIRST_WORD), (3, 4 * words), (4, *modulus), (5, 1), (6, *offset)]
+            {
+                data.u32_be(kind, value);
+            }
+        }
+        Expression::InSet { set } => put_lookup(data, set, None, maps),
+        Expression::NotInSet { set } => {
+            put_lookup(data, set, None, maps);
+            data.u32_be(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
+        }
+        Expression::InMap { map } => put_lookup(data, map, Some(FIRST_WORD), maps),
+        Expression::PortInMap { map } => put_lookup(data, map, Some(FIRST_WORD + port_word(Family::Ipv6)), maps),
+        Expression::VerdictMap { map } => put_lookup(data, map, Some(0), maps),
+        Expression::Dnat { family, port } => put_nat(data, 1, *family, port.then(|| port_word(*family))),
+        Expression::Snat { family } => {
+            put_nat(data, 0, *family, None);
+            // Clients that begin at the same time would otherwise be given the same port, and one of them waits a second.
+            data.u32_be(NFTA_NAT_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
+        }
+        Expression::Masquerade => {}
+        Expression::Verdict(verdict) => {
+            data.u32_be(1, 0);
+            data.nest(2, |nest| put_verdict(nest, verdict));
+        }
+    }
+}
+
+fn put_lookup(data: &mut Message, set: &str, target: Option<u32>, maps: &[Map]) {
+    let found = (1..).zip(maps).find(|(_, map)| map.name == set);
+    data.string(1, found.map_or(set, |(_, map)| kernel_name(map)));
+    data.u32_be(2, FIRST_WORD);
+    if let Some(register) = target {
+        data.u32_be(3, register);
+    }
+    if let Some((id, _)) = found {
+        data.u32_be(4, id);
+    }
+}
+
+/// To the address in word 0 on, and the port in another word.
+fn put_nat(data: &mut Message, kind: u32, family: Family, port: Option<u32>) {
+    data.u32_be(1, kind);
+    data.u32_be(2, u32::from(number(family.into())));
+    data.u32_be(3, FIRST_WORD);
+    if let Some(word) = port {
+        data.u32_be(5, FIRST_WORD + word);
+    }
+}
+
+fn put_verdict(data: &mut Message, verdict: &Verdict) {
+    let (code, chain) = verdict.parts();
+    data.nest(NFTA_DATA_VERDICT, |nest| {
+        nest.bytes(NFTA_VERDICT_CODE, &code.to_be_bytes());
+        if !chain.is_empty() {
+            nest.string(NFTA_VERDICT_CHAIN, chain);
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::netlink::wire::HEADER_LENGTH;
+
+    const HEADER: usize = 4;
+
+    #[test]
+    fn hostile_elements_are_read_or_passed_over() {
+        let mut map = Map::new("ports", &[Key::Protocol, Key::Port], Data::Verdict);
+        map.elements = vec![
+            (vec![6, 0, 0, 0, 0x1f, 0x90, 0, 0], Value::Verdict(Verdict::Goto("service-100".to_owned()))),
+            (vec![17, 0, 0, 0, 0, 53, 0, 0], Value::Octets(vec![10, 0, 0, 1])),
+        ];
+        let sound: Vec<Vec<u8>> =
+            add_elements("skep", &map, 1).into_iter().map(|it| it.finish(1).split_off(HEADER_LENGTH)).collect();
+        let read = read_elements(Attributes::after(&sound[0], HEADER));
+        assert_eq!(read.iter().map(|(key, _)| key).collect::<Vec<_>>(), [&map.elements[0].0, &map.elements[1].0]);
+        skep_test_support::fuzz_bytes::each(&sound, |payload| drop(read_elements(Attributes::after(payload, HEADER))));
+    }
+
+    /// What `nft --debug=netlink` tells of `ct timeout idle-udp-600 { protocol udp; policy = { unreplied: 600, replied: 600 } }`.
+    #[test]
+    fn a_time_out_is_encoded_as_the_kernel_reads_it() {
+        let time_out = TimeOut { protocol: PortProtocol::Udp, seconds: 600 };
+        let octets = add_time_out("skep", Family::Ipv4.into(), time_out).finish(5);
+        let expected: &[&[u8]] = &[
+            &[0x64, 0, 0, 0, 0x12, 0x0a, 0, 4, 5, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0],
+            &[9, 0, 1, 0, b's', b'k', b'e', b'p', 0, 0, 0, 0],
+            &[0x11, 0, 2, 0],
+            b"idle-udp-600\0\0\0\0",
+            &[8, 0, 3, 0, 0, 0, 0, 7],
+            &[0x28, 0, 4, 0x80],
+            &[6, 0, 1, 0, 0, 2, 0, 0, 5, 0, 2, 0, 0x11, 0, 0, 0],
+            &[0x14, 0, 3, 0x80, 8, 0, 1, 0, 0, 0, 2, 0x58, 8, 0, 2, 0, 0, 0, 2, 0x58],
+        ];
+        assert_eq!(octets, expected.concat());
+    }
+}

@@ -1,0 +1,104 @@
+//! What a frame says of who has sent it.
+//!
+//! Used by plan, for the rules that hold senders to it.
+
+use crate::model::Family;
+use crate::model::ruleset::{
+    Expression, ICMPV6, LINK_HEADER, NETWORK_HEADER, Rule, TRANSPORT_HEADER, load_protocol, rule,
+};
+
+const META_PROTOCOL: u32 = 1;
+const ETHERTYPE_IPV4: u16 = 0x0800;
+const ETHERTYPE_ARP: u16 = 0x0806;
+const ETHERTYPE_IPV6: u16 = 0x86dd;
+/// Tags of VLANs (IEEE 802.1Q and 802.1ad).
+const ETHERTYPES_TAGGED: [u16; 2] = [0x8100, 0x88a8];
+/// Type of a neighbour advertisement (RFC 4861, section 4.4).
+const ADVERTISEMENT: u8 = 136;
+
+/// An address of its own that a frame names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// The source of an IPv4 packet.
+    Ipv4,
+    /// The sender of an ARP packet.
+    Arp,
+    /// The source of an IPv6 packet.
+    Ipv6,
+    /// What a neighbour advertisement answers for.
+    Advertisement,
+    /// The source of the frame itself.
+    Mac,
+}
+
+impl Claim {
+    /// Matches the frames that make it.
+    pub(crate) fn is_made(self) -> Rule {
+        match self {
+            Self::Ipv4 => carries(ETHERTYPE_IPV4),
+            Self::Arp => carries(ETHERTYPE_ARP),
+            Self::Ipv6 => carries(ETHERTYPE_IPV6),
+            Self::Advertisement => rule([
+                carries(ETHERTYPE_IPV6),
+                vec![load_protocol(0), equals(&[ICMPV6])],
+                vec![payload(TRANSPORT_HEADER, 0, 1, 0), equals(&[ADVERTISEMENT])],
+            ]),
+            Self::Mac => Vec::new(),
+        }
+    }
+
+    /// Loads the address into `word` on.
+    pub(crate) fn load(self, word: u32) -> Expression {
+        match self {
+            Self::Ipv4 => payload(NETWORK_HEADER, 12, 4, word),
+            Self::Arp => payload(NETWORK_HEADER, 14, 4, word),
+            Self::Ipv6 => payload(NETWORK_HEADER, 8, 16, word),
+            Self::Advertisement => payload(TRANSPORT_HEADER, 8, 16, word),
+            Self::Mac => payload(LINK_HEADER, 6, 6, word),
+        }
+    }
+
+    /// Of which family the address is; a MAC address is of none.
+    pub(crate) fn family(self) -> Option<Family> {
+        match self {
+            Self::Ipv4 | Self::Arp => Some(Family::Ipv4),
+            Self::Ipv6 | Self::Advertisement => Some(Family::Ipv6),
+            Self::Mac => None,
+        }
+    }
+}
+
+/// Each matches frames with two tags. Their claims are not where rules look, and who gets them takes off all tags that name no VLAN.
+pub(crate) fn hidden() -> impl Iterator<Item = Rule> {
+    let behind = |outer| ETHERTYPES_TAGGED.map(|inner| rule([has_type(outer, 0), has_type(inner, 1)]));
+    ETHERTYPES_TAGGED.into_iter().flat_map(behind)
+}
+
+/// Matches frames with an IPv4 packet and no tag, which most are.
+pub(crate) fn plain_ipv4() -> Rule {
+    has_type(ETHERTYPE_IPV4, 0)
+}
+
+/// Matches frames with a tag, and all others but those of IPv4, of ARP, and of IPv6 where that counts.
+pub(crate) fn unusual(with_ipv6: bool) -> Rule {
+    let usual = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
+    let differs = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
+    usual.flat_map(|kind| [payload(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
+}
+
+/// What the frame's own header says behind so many tags. The protocol that the kernel tells is that behind one of them, or two.
+fn has_type(kind: u16, tags: u32) -> Rule {
+    vec![payload(LINK_HEADER, 12 + 4 * tags, 2, 0), equals(&kind.to_be_bytes())]
+}
+
+fn carries(kind: u16) -> Rule {
+    vec![Expression::Meta { key: META_PROTOCOL, word: 0 }, equals(&kind.to_be_bytes())]
+}
+
+fn equals(value: &[u8]) -> Expression {
+    Expression::Compare { equal: true, value: value.to_vec() }
+}
+
+fn payload(base: u32, offset: u32, length: u32, word: u32) -> Expression {
+    Expression::Payload { base, offset, length, word }
+}

@@ -1,0 +1,193 @@
+//! Reading and replacing our table.
+//!
+//! Used by observe and apply. Invariants: the table is replaced in one transaction, so no packet
+//! ever meets half of it; what it holds is told from the digest in the name of its one empty chain,
+//! the number of its rules, the mark that each of ours has, and what its maps hold, so that a table flushed or altered by others
+//! is seen as changed.
+
+use crate::model::ruleset::Fingerprint;
+use std::io;
+
+use super::encode::{
+    self, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TABLE, NFTA_RULE_CHAIN, NFTA_RULE_TABLE, NFTA_RULE_USERDATA,
+    NFTA_TABLE_FLAGS, NFTA_TABLE_NAME,
+};
+use crate::kernel::netlink::socket::{BatchError, errno};
+use crate::kernel::netlink::{Attributes, Message, NetlinkSocket};
+use crate::model::Layer;
+use crate::model::names::TABLE;
+use crate::model::ruleset::{Chain, Ruleset, element_digest};
+
+const DIGEST_PREFIX: &str = "skep-";
+/// Length of `struct nfgenmsg`.
+const HEADER: usize = 4;
+/// `NFT_TABLE_F_DORMANT`: its rules count for nothing.
+const DORMANT: u32 = 1;
+const NF_ACCEPT: u32 = 1;
+
+/// A refused transaction.
+#[derive(Debug)]
+pub(crate) struct TableError {
+    /// Which part was refused.
+    pub(crate) detail: String,
+    pub(crate) source: io::Error,
+}
+
+/// The fingerprint of our table, whose maps should be those of `wanted`; `None` when there is none, or it is not one we
+/// finished.
+pub(crate) fn fingerprint(
+    socket: &NetlinkSocket,
+    layer: Layer,
+    wanted: Option<&Ruleset>,
+) -> io::Result<Option<Fingerprint>> {
+    let family = encode::number(layer);
+    let Some(flags) = flags(socket, family)? else { return Ok(None) };
+    let chains = chains(socket, family)?;
+    let chains = within_ours(&chains, NFTA_CHAIN_TABLE);
+    let digest = chains.iter().find_map(digest_in);
+    let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
+    request.string(NFTA_RULE_TABLE, TABLE);
+    let rules = socket.dump(request.about(family))?;
+    let rules = within_ours(&rules, NFTA_RULE_TABLE);
+    // Ours let through what no rule of theirs is about.
+    let lets_through =
+        |chain: &Attributes<'_>| chain.get(NFTA_CHAIN_POLICY).is_none_or(|policy| policy.u32_be() == Some(NF_ACCEPT));
+    let is_ours = |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OURS);
+    let is_as_made = flags & DORMANT == 0 && chains.iter().all(lets_through) && rules.iter().all(is_ours);
+    // A table without the chain is ours by name but not as we made it: never equal to a plan's.
+    let digest = digest.filter(|_| is_as_made).unwrap_or(0);
+    let maps = wanted.iter().flat_map(|ruleset| &ruleset.maps).filter(|map| !map.is_anonymous());
+    let mut elements = 0_u64;
+    for map in maps {
+        elements = elements.wrapping_add(elements_of(socket, family, &map.name)?);
+    }
+    Ok(Some(Fingerprint { digest, rules: rules.len(), elements }))
+}
+
+/// The digest that our table goes by, whatever others have done to it; `None` where there is none.
+pub(crate) fn digest(socket: &NetlinkSocket, layer: Layer) -> io::Result<Option<u64>> {
+    Ok(within_ours(&chains(socket, encode::number(layer))?, NFTA_CHAIN_TABLE).iter().find_map(digest_in))
+}
+
+fn chains(socket: &NetlinkSocket, family: u8) -> io::Result<Vec<Vec<u8>>> {
+    socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).about(family))
+}
+
+fn digest_in(chain: &Attributes<'_>) -> Option<u64> {
+    let name = chain.get(NFTA_CHAIN_NAME)?.string();
+    u64::from_str_radix(name.strip_prefix(DIGEST_PREFIX)?, 16).ok()
+}
+
+/// What of a dump is in our table, which the attribute `of_table` names: the kernel may tell of all.
+fn within_ours(payloads: &[Vec<u8>], of_table: u16) -> Vec<Attributes<'_>> {
+    let all = payloads.iter().map(|payload| Attributes::after(payload, HEADER));
+    all.filter(|attributes| attributes.get(of_table).is_some_and(|table| table.string() == TABLE)).collect()
+}
+
+/// What a map holds; 0 for one that is not there.
+fn elements_of(socket: &NetlinkSocket, family: u8, map: &str) -> io::Result<u64> {
+    let answers = match socket.dump(encode::list_elements(TABLE, map).about(family)) {
+        Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(0),
+        answers => answers?,
+    };
+    let elements = answers.iter().flat_map(|payload| encode::read_elements(Attributes::after(payload, HEADER)));
+    Ok(elements.fold(0, |sum, (key, value)| sum.wrapping_add(element_digest(map, &key, &value))))
+}
+
+/// Whether a chain of our table is there and has a rule.
+pub(crate) fn has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str) -> io::Result<bool> {
+    let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
+    request.string(NFTA_RULE_TABLE, TABLE);
+    request.string(NFTA_RULE_CHAIN, chain);
+    let rules = socket.dump(request.about(encode::number(layer)))?;
+    Ok(!within_ours(&rules, NFTA_RULE_TABLE).is_empty())
+}
+
+/// A number that changes with every transaction in the socket's namespace, whoever's tables it is about.
+pub(crate) fn generation(socket: &NetlinkSocket) -> Option<u32> {
+    const NFT_MSG_GETGEN: u16 = 16;
+    const NFTA_GEN_ID: u16 = 1;
+    let answer = socket.query(encode::message_of_any_family(NFT_MSG_GETGEN)).ok()?;
+    Attributes::after(&answer, HEADER).get(NFTA_GEN_ID)?.u32_be()
+}
+
+/// Whether there is a table of ours for a layer.
+fn exists(socket: &NetlinkSocket, layer: Layer) -> io::Result<bool> {
+    Ok(flags(socket, encode::number(layer))?.is_some())
+}
+
+/// The flags of our table; `None` when there is none.
+fn flags(socket: &NetlinkSocket, family: u8) -> io::Result<Option<u32>> {
+    let mut request = encode::message(encode::NFT_MSG_GETTABLE, 0);
+    request.string(NFTA_TABLE_NAME, TABLE);
+    match socket.query(request.about(family)) {
+        Ok(table) => {
+            let flags = Attributes::after(&table, HEADER).get(NFTA_TABLE_FLAGS);
+            Ok(Some(flags.and_then(|flags| flags.u32_be()).unwrap_or(0)))
+        }
+        Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Replaces our table by this one.
+pub(crate) fn replace(socket: &NetlinkSocket, ruleset: &Ruleset) -> Result<(), TableError> {
+    let asked = exists(socket, ruleset.layer);
+    let is_there = asked.map_err(|source| TableError { detail: "table".to_owned(), source })?;
+    let mut labels = Vec::new();
+    let mut messages = Vec::new();
+    for (label, message) in replacement(ruleset, is_there) {
+        labels.push(label);
+        messages.push(message);
+    }
+    transact(socket, ruleset.layer, messages, &labels)
+}
+
+/// Removes our table for a layer; that there is none is fine.
+pub(crate) fn remove(socket: &NetlinkSocket, layer: Layer) -> Result<(), TableError> {
+    // Adding first makes removing one that does not exist succeed.
+    let messages = vec![encode::add_table(TABLE), encode::remove_table(TABLE)];
+    transact(socket, layer, messages, &["table".to_owned(), "removal of the table".to_owned()])
+}
+
+fn transact(socket: &NetlinkSocket, layer: Layer, messages: Vec<Message>, labels: &[String]) -> Result<(), TableError> {
+    let (begin, end) = encode::brackets();
+    let messages = messages.into_iter().map(|message| message.about(encode::number(layer))).collect();
+    socket.batch(begin, messages, end).map_err(|BatchError { index, source }| TableError {
+        detail: index.and_then(|index| labels.get(index)).cloned().unwrap_or_else(|| "transaction".to_owned()),
+        source,
+    })
+}
+
+/// The empty chain by whose name a table's content is told.
+pub(super) fn digest_chain(digest: u64) -> Chain {
+    Chain::plain(format!("{DIGEST_PREFIX}{digest:016x}"), Vec::new())
+}
+
+/// The messages, and what each is about. Removing a table that is not there would be refused.
+fn replacement(ruleset: &Ruleset, is_there: bool) -> Vec<(String, Message)> {
+    let mut messages = Vec::new();
+    if is_there {
+        messages.push(("removal of the table".to_owned(), encode::remove_table(TABLE)));
+    }
+    messages.push(("table".to_owned(), encode::add_table(TABLE)));
+    for time_out in ruleset.time_outs() {
+        messages.push((format!("time-out {}", time_out.name()), encode::add_time_out(TABLE, ruleset.layer, time_out)));
+    }
+    let digest = digest_chain(ruleset.digest());
+    for chain in std::iter::once(&digest).chain(&ruleset.chains) {
+        messages.push((format!("chain {}", chain.name), encode::add_chain(TABLE, chain)));
+    }
+    for (map, id) in ruleset.maps.iter().zip(1..) {
+        messages.push((format!("map {}", map.name), encode::add_map(TABLE, map, id)));
+        let elements = encode::add_elements(TABLE, map, id);
+        messages.extend(elements.into_iter().map(|message| (format!("elements of map {}", map.name), message)));
+    }
+    for chain in &ruleset.chains {
+        for (index, rule) in chain.rules.iter().enumerate() {
+            let label = format!("rule {} of chain {}", index + 1, chain.name);
+            messages.push((label, encode::add_rule(TABLE, &chain.name, rule, &ruleset.maps)));
+        }
+    }
+    messages
+}

@@ -1,0 +1,160 @@
+//! Asks others for a sign of life (ICMP echo, RFC 792), with small packets and with those as large as a network allows; and
+//! whether datagrams reach them whole.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::kernel::sys::send_whole;
+
+/// How long an answer may take. Asked again at half of it.
+const PATIENCE: Duration = Duration::from_secs(1);
+const ECHO: u8 = 8;
+const ECHO_REPLY: u8 = 0;
+/// Headers of IPv4 and ICMP, octets.
+const HEADERS: usize = 28;
+const ICMP_HEADER: usize = 8;
+/// Tells our questions from those of others in the same namespace.
+const SMALL: u16 = 1;
+const LARGE: u16 = 2;
+
+/// To what somebody has answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Heard {
+    pub(crate) small: bool,
+    pub(crate) large: bool,
+}
+
+/// Asks all of them at once, from this thread's namespace; `mtu` is that of the way, in octets, on which nobody takes the
+/// questions apart.
+///
+/// # Errors
+/// No socket can be had.
+pub(crate) fn probe(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMap<Ipv4Addr, Heard>> {
+    // The standard library's socket sends and receives on any that speaks in datagrams.
+    let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?);
+    send_whole(&socket)?;
+    let identity = std::process::id() as u16;
+    let large = usize::try_from(mtu).unwrap_or(HEADERS).saturating_sub(HEADERS);
+    let mut heard: BTreeMap<Ipv4Addr, Heard> = BTreeMap::new();
+    for _ in 0..2 {
+        for target in targets {
+            let known = heard.get(target).copied().unwrap_or_default();
+            for (sequence, length, done) in [(SMALL, 0, known.small), (LARGE, large, known.large)] {
+                if !done {
+                    // One that cannot be sent to does not answer.
+                    let _ = socket.send_to(&question(identity, sequence, length), (*target, 0));
+                }
+            }
+        }
+        listen(&socket, identity, targets.len(), &mut heard)?;
+    }
+    Ok(heard)
+}
+
+/// A port at which nobody listens: who is asked there refuses (RFC 1122, section 4.1.3.1).
+const DISCARD: u16 = 9;
+
+/// Whether none of those who are there hears datagrams; `None`: nobody is there. Their checksums are left to the link by which
+/// they leave, as those of ICMP are not, and who gets a wrong one says nothing.
+///
+/// # Errors
+/// No socket can be had.
+pub(crate) fn are_datagrams_spoilt(targets: &[Ipv4Addr]) -> io::Result<Option<bool>> {
+    let there = probe(targets, 0)?;
+    let mut asked = Vec::new();
+    for target in there.keys() {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        socket.connect((*target, DISCARD))?;
+        asked.push(socket);
+    }
+    for _ in 0..2 {
+        asked.iter().for_each(|socket| drop(socket.send(&[0])));
+        let deadline = Instant::now() + PATIENCE / 2;
+        for socket in &asked {
+            let left = deadline.saturating_duration_since(Instant::now());
+            socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
+            match socket.recv(&mut [0]) {
+                Err(silence) if silence.kind() != io::ErrorKind::ConnectionRefused => {}
+                _ => return Ok(Some(false)),
+            }
+        }
+    }
+    Ok((!asked.is_empty()).then_some(true))
+}
+
+/// Notes who answers, until all have or nobody does any more.
+fn listen(socket: &UdpSocket, identity: u16, count: usize, heard: &mut BTreeMap<Ipv4Addr, Heard>) -> io::Result<()> {
+    let deadline = Instant::now() + PATIENCE / 2;
+    // As much as is looked at: the rest of a packet is let go.
+    let mut buffer = [0; 128];
+    while heard.values().filter(|heard| heard.small && heard.large).count() < count {
+        let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) else { break };
+        socket.set_read_timeout(Some(left))?;
+        let Ok((length, from)) = socket.recv_from(&mut buffer) else { break };
+        let IpAddr::V4(from) = from.ip() else { continue };
+        match answered(buffer.get(..length).unwrap_or_default(), identity) {
+            Some(SMALL) => heard.entry(from).or_default().small = true,
+            Some(LARGE) => heard.entry(from).or_default().large = true,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// An echo request with so many octets of data.
+fn question(identity: u16, sequence: u16, length: usize) -> Vec<u8> {
+    let mut octets = vec![0; ICMP_HEADER + length];
+    octets[0] = ECHO;
+    octets[4..6].copy_from_slice(&identity.to_be_bytes());
+    octets[6..8].copy_from_slice(&sequence.to_be_bytes());
+    let sum = checksum(&octets);
+    octets[2..4].copy_from_slice(&sum.to_be_bytes());
+    octets
+}
+
+/// The sequence number of the question of ours that a packet answers. It begins with its IPv4 header.
+fn answered(packet: &[u8], identity: u16) -> Option<u16> {
+    let header = usize::from(packet.first()? & 0xf) * 4;
+    let icmp = packet.get(header..header + ICMP_HEADER)?;
+    let ours = icmp[0] == ECHO_REPLY && icmp[4..6] == identity.to_be_bytes();
+    ours.then(|| u16::from_be_bytes([icmp[6], icmp[7]]))
+}
+
+/// The Internet's checksum (RFC 1071).
+fn checksum(octets: &[u8]) -> u16 {
+    let words = octets.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)));
+    let sum: u32 = words.sum();
+    let folded = (sum & 0xffff) + (sum >> 16);
+    !((folded & 0xffff) + (folded >> 16)) as u16
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_question_is_whole_and_its_answer_is_known() {
+        let mut asked = question(0x1234, LARGE, 5);
+        assert_eq!(checksum(&asked), 0, "with its checksum, everything adds up to nothing");
+        asked[0] = ECHO_REPLY;
+        let packet = [&[0x45][..], &[0; 19], &asked].concat();
+        assert_eq!(answered(&packet, 0x1234), Some(LARGE));
+        assert_eq!(answered(&packet, 0x1235), None);
+        assert_eq!(answered(&packet[..24], 0x1234), None);
+        assert_eq!(answered(&[], 0), None);
+    }
+
+    #[test]
+    fn who_is_there_answers() {
+        let (here, nowhere) = (Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST);
+        let heard = probe(&[here, nowhere], 1500).unwrap();
+        assert_eq!(heard.get(&here), Some(&Heard { small: true, large: true }));
+        assert_eq!(heard.get(&nowhere), None);
+        assert_eq!((are_datagrams_spoilt(&[here]).unwrap(), are_datagrams_spoilt(&[]).unwrap()), (Some(false), None));
+    }
+}

@@ -1,0 +1,141 @@
+//! Kernel settings of a network namespace: their names, and the way to their files.
+//!
+//! Names come from users, and files are written as root: so a name is checked after it was translated, and the file is
+//! walked to below /proc/sys/net without following anything. Which namespace's settings they are is decided by the
+//! thread that asks.
+
+use crate::model::sysctl_name::components;
+use crate::model::sysctl_name::path;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use nix::fcntl::{OFlag, open, openat};
+use nix::sys::stat::Mode;
+
+/// Stands for the name of a link in settings that are asked for of it.
+const LINK: &str = "IFNAME";
+
+/// The same for a setting of a link, in whose name there may be what is in no setting's.
+pub(crate) fn path_of_link(name: &str, link: &str) -> Option<String> {
+    Some(path(name)?.replace(LINK, link))
+}
+
+/// Whether this kernel has IPv6.
+pub(crate) fn has_ipv6() -> bool {
+    Path::new("/proc/thread-self/net/if_inet6").exists()
+}
+
+/// What a setting is, in the calling thread's namespace.
+pub(crate) fn read(path: &str) -> io::Result<String> {
+    Settings::default().read(path)
+}
+
+/// Changes a setting in the calling thread's namespace.
+pub(crate) fn write(path: &str, value: &str) -> io::Result<()> {
+    Settings::default().write(path, value)
+}
+
+/// The settings of the namespace in which the first of each part is asked for. For somebody who needs many: the kernel finds
+/// a namespace's `ipv4` among those of all others, one after the other.
+#[derive(Debug, Default)]
+pub(crate) struct Settings {
+    parts: RefCell<BTreeMap<String, OwnedFd>>,
+}
+
+impl Settings {
+    /// What a setting is.
+    pub(crate) fn read(&self, path: &str) -> io::Result<String> {
+        let mut text = String::new();
+        File::from(self.open(path, OFlag::O_RDONLY)?).read_to_string(&mut text)?;
+        Ok(text)
+    }
+
+    /// Changes a setting.
+    pub(crate) fn write(&self, path: &str, value: &str) -> io::Result<()> {
+        File::from(self.open(path, OFlag::O_WRONLY)?).write_all(value.as_bytes())
+    }
+
+    /// Not by openat2(2) and RESOLVE_BENEATH, which are not there before Linux 5.6.
+    fn open(&self, path: &str, access: OFlag) -> io::Result<OwnedFd> {
+        let directory = CAREFUL | OFlag::O_DIRECTORY | OFlag::O_PATH;
+        let components = components(path)?;
+        let [part, directories @ .., file] = &components[..] else { return Err(io::ErrorKind::InvalidInput.into()) };
+        let mut parts = self.parts.borrow_mut();
+        let found = match parts.entry((*part).to_owned()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(missing) => {
+                let all = open("/proc/sys/net", directory, Mode::empty())?;
+                missing.insert(openat(&all, *part, directory, Mode::empty())?)
+            }
+        };
+        let mut at = found.try_clone()?;
+        for component in directories {
+            at = openat(&at, *component, directory, Mode::empty())?;
+        }
+        Ok(openat(&at, *file, CAREFUL | access, Mode::empty())?)
+    }
+}
+
+const CAREFUL: OFlag = OFlag::O_NOFOLLOW.union(OFlag::O_CLOEXEC);
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_become_paths() {
+        for (name, expected) in [
+            ("net.ipv4.ip_forward", "net/ipv4/ip_forward"),
+            ("net.ipv4.conf.eth0/7.forwarding", "net/ipv4/conf/eth0.7/forwarding"),
+            ("net.core.somaxconn", "net/core/somaxconn"),
+            ("net.ipv4.conf.a/..b.forwarding", "net/ipv4/conf/a.//b/forwarding"),
+        ] {
+            let fits = !expected.contains("//");
+            assert_eq!(path(name).as_deref(), fits.then_some(expected), "{name}");
+        }
+    }
+
+    #[test]
+    fn links_have_settings_whatever_they_are_called() {
+        let path = path_of_link("net.ipv4.conf.IFNAME.forwarding", "lan+1.7");
+        assert_eq!(path.as_deref(), Some("net/ipv4/conf/lan+1.7/forwarding"));
+    }
+
+    #[test]
+    fn no_name_leads_out_of_the_namespace() {
+        for name in [
+            "net.//.kernel.core_pattern",
+            "net./.kernel.core_pattern",
+            "net...kernel.core_pattern",
+            "net.ipv4.//.//.kernel.core_pattern",
+            "net.//",
+            "net.",
+            "net",
+            "",
+            "kernel.core_pattern",
+            "/.kernel.core_pattern",
+            "net/ipv4/ip_forward",
+            "network.x",
+            "net.ipv4.ip forward",
+            "net.ipv4.a\0",
+        ] {
+            assert_eq!(path(name), None, "{name:?}");
+        }
+    }
+
+    #[test]
+    fn files_are_reached_below_the_root_only() {
+        assert!(read("net/core/somaxconn").unwrap().trim().parse::<u32>().is_ok());
+        for outside in ["net/../kernel/ostype", "kernel/ostype", "net//core/somaxconn", "net/./core/somaxconn", "net"] {
+            assert_eq!(read(outside).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{outside}");
+            assert_eq!(write(outside, "x").unwrap_err().kind(), io::ErrorKind::InvalidInput, "{outside}");
+        }
+        assert_eq!(read("net/no/such").unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+}

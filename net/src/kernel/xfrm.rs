@@ -1,0 +1,295 @@
+//! IPsec in the kernel (linux/xfrm.h): how packets between nodes are sealed, and which ones have to be.
+//!
+//! Used by observe and apply. Only what is marked as ours is looked at and changed: associations and templates by their
+//! request id, and of what is kept in by the mark that it is for. ESP in transport mode with AES-GCM (RFC 4106).
+//!
+//! There is no window against replays: one that has forgotten its counter, since a node was started anew, would be deaf until
+//! the next key. What somebody records can be sent again within the life of a key, and is then what it was.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::Ipv4Addr;
+
+use crate::kernel::netlink::wire::{Attributes, NLM_F_CREATE};
+use crate::kernel::netlink::{Message, NetlinkSocket};
+use crate::model::intent::{Seal, SealedPeer};
+use crate::model::{Course, Sealing, Way};
+
+/// The mark of packets that have to be sealed.
+pub(crate) const MARK: u32 = 0x534b_4550;
+/// By which associations and templates are ours.
+const REQUEST_ID: u32 = 0x534b_4550;
+
+const XFRM_MSG_NEWSA: u16 = 0x10;
+const XFRM_MSG_DELSA: u16 = 0x11;
+const XFRM_MSG_GETSA: u16 = 0x12;
+const XFRM_MSG_DELPOLICY: u16 = 0x14;
+const XFRM_MSG_GETPOLICY: u16 = 0x15;
+const XFRM_MSG_UPDPOLICY: u16 = 0x19;
+const XFRMA_TMPL: u16 = 5;
+const XFRMA_ALG_AEAD: u16 = 18;
+const XFRMA_MARK: u16 = 21;
+const XFRM_POLICY_OUT: u8 = 1;
+const XFRM_POLICY_BLOCK: u8 = 1;
+const ESP: u8 = 50;
+const UDP: u8 = 17;
+const IPV4: u16 = nix::libc::AF_INET as u16;
+const ALGORITHM: &str = "rfc4106(gcm(aes))";
+/// Length of an algorithm's name, and with the two lengths behind it.
+const NAME_LENGTH: usize = 64;
+const AEAD_HEADER: usize = NAME_LENGTH + 8;
+/// Of the tag that every packet ends with, bits.
+const TAG_BITS: u32 = 128;
+/// `struct xfrm_usersa_info`, and places in it.
+const ASSOCIATION: usize = 224;
+const AT_SPI: usize = 72;
+const AT_SOURCE: usize = 80;
+const AT_REQUEST_ID: usize = 208;
+/// `struct xfrm_userpolicy_info`, and places in it.
+const POLICY: usize = 168;
+const AT_DIRECTION: usize = 160;
+const AT_ACTION: usize = 161;
+/// `struct xfrm_user_tmpl`, and places in it.
+const AT_TEMPLATE_SPI: usize = 16;
+const AT_TEMPLATE_REQUEST_ID: usize = 44;
+
+/// A C structure being written: in the host's octet order, each number where its alignment puts it.
+#[derive(Default)]
+struct Structure(Vec<u8>);
+
+impl Structure {
+    fn put(&mut self, octets: &[u8]) -> &mut Self {
+        self.0.extend_from_slice(octets);
+        self
+    }
+
+    fn zeros(&mut self, count: usize) -> &mut Self {
+        self.0.resize(self.0.len() + count, 0);
+        self
+    }
+
+    /// `xfrm_address_t`.
+    fn address(&mut self, address: Ipv4Addr) -> &mut Self {
+        self.put(&address.octets()).zeros(12)
+    }
+
+    /// `struct xfrm_selector`: from one address to another, over UDP to a port. Unspecified addresses stand for any.
+    fn selector(&mut self, course: Course) -> &mut Self {
+        let length = |address: Ipv4Addr| if address.is_unspecified() { 0 } else { 32 };
+        let Course { from, to, port } = course;
+        let port_mask: u16 = if port == 0 { 0 } else { u16::MAX };
+        self.address(to).address(from);
+        self.put(&port.to_be_bytes()).put(&port_mask.to_be_bytes()).zeros(4);
+        self.put(&IPV4.to_ne_bytes()).put(&[length(to), length(from), if port == 0 { 0 } else { UDP }]).zeros(3 + 8)
+    }
+
+    /// `struct xfrm_id`.
+    fn id(&mut self, way: Way) -> &mut Self {
+        self.address(way.to).put(&way.spi.to_be_bytes()).put(&[ESP]).zeros(3)
+    }
+
+    /// `struct xfrm_lifetime_cfg` without an end, and `struct xfrm_lifetime_cur`.
+    fn lifetimes(&mut self) -> &mut Self {
+        self.put(&[0xff; 32]).zeros(32 + 32)
+    }
+}
+
+fn mark(request: &mut Message) {
+    request.bytes(XFRMA_MARK, &[MARK.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
+}
+
+/// Adds an association, by which packets on the way are sealed, or opened.
+pub(crate) fn add_association(socket: &NetlinkSocket, way: Way, seal: &Seal) -> io::Result<()> {
+    let mut info = Structure::default();
+    info.selector(Course { from: way.from, to: way.to, port: 0 }).id(way).address(way.from).lifetimes();
+    // Statistics and sequence number; then who asks, the family, and transport mode without a window or flags.
+    info.zeros(16).put(&REQUEST_ID.to_ne_bytes()).put(&IPV4.to_ne_bytes()).zeros(ASSOCIATION - 214);
+    let mut request = Message::new(XFRM_MSG_NEWSA, NLM_F_CREATE, &info.0);
+    let mut algorithm = ALGORITHM.as_bytes().to_vec();
+    algorithm.resize(NAME_LENGTH, 0);
+    let bits = u32::try_from(seal.0.len() * 8).unwrap_or(0);
+    algorithm.extend([bits.to_ne_bytes(), TAG_BITS.to_ne_bytes()].concat());
+    algorithm.extend(seal.0);
+    request.bytes(XFRMA_ALG_AEAD, &algorithm);
+    socket.request(request)
+}
+
+/// Removes one.
+pub(crate) fn remove_association(socket: &NetlinkSocket, way: Way) -> io::Result<()> {
+    // `struct xfrm_usersa_id`.
+    let mut id = Structure::default();
+    id.address(way.to).put(&way.spi.to_be_bytes()).put(&IPV4.to_ne_bytes()).put(&[ESP, 0]);
+    socket.request(Message::new(XFRM_MSG_DELSA, 0, &id.0))
+}
+
+/// Has marked packets on the course sealed by an association; without one, they are kept in.
+pub(crate) fn set_policy(socket: &NetlinkSocket, course: Course, spi: Option<u32>) -> io::Result<()> {
+    let (action, priority): (u8, u32) = if spi.is_some() { (0, 1) } else { (XFRM_POLICY_BLOCK, 2) };
+    let mut info = Structure::default();
+    info.selector(course).lifetimes().put(&priority.to_ne_bytes()).zeros(4);
+    info.put(&[XFRM_POLICY_OUT, action]).zeros(POLICY - 162);
+    let mut request = Message::new(XFRM_MSG_UPDPOLICY, NLM_F_CREATE, &info.0);
+    if let Some(spi) = spi {
+        let mut template = Structure::default();
+        template.id(Way { from: course.from, to: course.to, spi }).put(&IPV4.to_ne_bytes()).zeros(2);
+        template.address(course.from).put(&REQUEST_ID.to_ne_bytes()).zeros(4).put(&[0xff; 12]);
+        request.bytes(XFRMA_TMPL, &template.0);
+    }
+    mark(&mut request);
+    socket.request(request)
+}
+
+/// Removes the rule for a course.
+pub(crate) fn remove_policy(socket: &NetlinkSocket, course: Course) -> io::Result<()> {
+    let mut id = Structure::default();
+    id.selector(course).zeros(4).put(&[XFRM_POLICY_OUT]).zeros(3);
+    let mut request = Message::new(XFRM_MSG_DELPOLICY, 0, &id.0);
+    mark(&mut request);
+    socket.request(request)
+}
+
+/// All that is ours in the socket's namespace.
+pub(crate) fn list(socket: &NetlinkSocket) -> io::Result<Sealing> {
+    let dump = |kind| socket.dump(Message::new(kind, 0, &[]));
+    let associations = dump(XFRM_MSG_GETSA)?.iter().filter_map(|answer| association(answer)).collect();
+    let policies = dump(XFRM_MSG_GETPOLICY)?.iter().filter_map(|answer| policy(answer)).collect();
+    Ok(Sealing { complete: true, associations, policies })
+}
+
+fn word(octets: &[u8], at: usize) -> Option<[u8; 4]> {
+    octets.get(at..at + 4)?.try_into().ok()
+}
+
+fn association(answer: &[u8]) -> Option<(Way, Seal)> {
+    let is_ours = u32::from_ne_bytes(word(answer, AT_REQUEST_ID)?) == REQUEST_ID;
+    let way = Way {
+        from: word(answer, AT_SOURCE)?.into(),
+        to: word(answer, 56)?.into(),
+        spi: u32::from_be_bytes(word(answer, AT_SPI)?),
+    };
+    let algorithm = Attributes::after(answer, ASSOCIATION).get(XFRMA_ALG_AEAD)?.payload;
+    let key = algorithm.get(AEAD_HEADER..)?.try_into().ok();
+    // Who may not see the key sees zeros.
+    is_ours.then_some((way, Seal(key.unwrap_or_default())))
+}
+
+fn policy(answer: &[u8]) -> Option<(Course, Option<u32>)> {
+    let attributes = Attributes::after(answer, POLICY);
+    let marked = attributes.get(XFRMA_MARK).and_then(|mark| mark.u32()) == Some(MARK);
+    let out = answer.get(AT_DIRECTION) == Some(&XFRM_POLICY_OUT);
+    let course = Course {
+        from: word(answer, 16)?.into(),
+        to: word(answer, 0)?.into(),
+        port: u16::from_be_bytes(answer.get(32..34)?.try_into().ok()?),
+    };
+    let spi = match attributes.get(XFRMA_TMPL) {
+        Some(template) => {
+            let ours = word(template.payload, AT_TEMPLATE_REQUEST_ID)? == REQUEST_ID.to_ne_bytes();
+            Some(u32::from_be_bytes(word(template.payload, AT_TEMPLATE_SPI)?)).filter(|_| ours)
+        }
+        None if answer.get(AT_ACTION) == Some(&XFRM_POLICY_BLOCK) => None,
+        None => return None,
+    };
+    (marked && out).then_some((course, spi))
+}
+
+/// Whether this kernel can seal packets.
+///
+/// # Errors
+/// Why it cannot.
+pub(crate) fn try_out(socket: &NetlinkSocket) -> io::Result<()> {
+    let way = Way { from: Ipv4Addr::LOCALHOST, to: Ipv4Addr::LOCALHOST, spi: 0x100 };
+    match add_association(socket, way, &Seal::default()) {
+        // Somebody else tries at the same time.
+        Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
+        made => made.and_then(|()| remove_association(socket, way)),
+    }
+}
+
+/// Makes what is there as it should be. New keys are in place before packets are sealed with them.
+pub(crate) fn change(socket: &NetlinkSocket, before: &Sealing, wanted: &Sealing) -> io::Result<()> {
+    let (replaced, unused) = outdated(before, wanted);
+    for way in replaced {
+        remove_association(socket, way)?;
+    }
+    for (way, seal) in wanted.associations.iter().filter(|(way, seal)| !before.has(**way, seal)) {
+        if before.associations.contains_key(way) {
+            remove_association(socket, *way)?;
+        }
+        add_association(socket, *way, seal)?;
+    }
+    for (course, spi) in wanted.policies.iter().filter(|(course, spi)| before.policies.get(course) != Some(spi)) {
+        set_policy(socket, *course, *spi)?;
+    }
+    if wanted.complete {
+        for course in before.policies.keys().filter(|course| !wanted.policies.contains_key(course)) {
+            remove_policy(socket, *course)?;
+        }
+        for way in unused {
+            remove_association(socket, way)?;
+        }
+    }
+    Ok(())
+}
+
+/// The associations that are wanted no more: those that have to make room for one from another address, since the kernel knows each by
+/// its receiver and its index alone, and the rest.
+fn outdated(before: &Sealing, wanted: &Sealing) -> (Vec<Way>, Vec<Way>) {
+    let needed: BTreeSet<_> = wanted.associations.keys().map(|way| (way.to, way.spi)).collect();
+    let unwanted = before.associations.keys().copied().filter(|way| !wanted.associations.contains_key(way));
+    unwanted.partition(|way| needed.contains(&(way.to, way.spi)))
+}
+
+/// What a node's keys come to: with whom it exchanges sealed packets, and which ones have to be. The others know it as `own`;
+/// here its packets have the address `local`.
+pub(crate) fn sealing(own: Ipv4Addr, local: Ipv4Addr, port: u16, peers: Option<&[SealedPeer]>) -> Sealing {
+    // What has to be sealed and cannot be stays here.
+    let any = Course { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
+    let mut sealing =
+        Sealing { complete: peers.is_some(), associations: BTreeMap::new(), policies: [(any, None)].into() };
+    for peer in peers.unwrap_or_default() {
+        let out = Way { from: local, to: peer.node, spi: spi(own, peer.outgoing.number) };
+        sealing.associations.insert(out, peer.outgoing.seal);
+        sealing.policies.insert(Course { from: local, to: peer.node, port }, Some(out.spi));
+        for key in &peer.incoming {
+            let way = Way { from: peer.node, to: local, spi: spi(peer.node, key.number) };
+            sealing.associations.insert(way, key.seal);
+        }
+    }
+    sealing
+}
+
+/// Security parameter index (RFC 4303, section 2.1): says to the receiver who sends, and with which of the last eight keys.
+fn spi(from: Ipv4Addr, number: u32) -> u32 {
+    0x8000_0000 | (number & 7) << 28 | u32::from(from) & 0x0fff_ffff
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::netlink::wire::HEADER_LENGTH;
+    use crate::model::intent::NumberedSeal;
+
+    #[test]
+    fn an_association_makes_room_for_the_same_from_another_address() {
+        let [own, inner, node] = [1, 2, 3].map(|host| Ipv4Addr::new(192, 0, 2, host));
+        let key = NumberedSeal { number: 1, seal: Seal::default() };
+        let peers = [SealedPeer { node, outgoing: key, incoming: vec![key] }];
+        let [before, wanted] = [own, inner].map(|local| sealing(own, local, 4789, Some(peers.as_slice())));
+        let (replaced, unused) = outdated(&before, &wanted);
+        assert_eq!(replaced, [Way { from: own, to: node, spi: spi(own, 1) }]);
+        assert_eq!(unused, [Way { from: node, to: own, spi: spi(node, 1) }]);
+    }
+
+    #[test]
+    fn hostile_keys_and_rules_are_read_or_passed_over() {
+        let (mut answer, mut attributes) = (vec![0; ASSOCIATION], Message::new(0, 0, &[]));
+        answer[AT_REQUEST_ID..AT_REQUEST_ID + 4].copy_from_slice(&REQUEST_ID.to_ne_bytes());
+        attributes.bytes(XFRMA_ALG_AEAD, &[7; AEAD_HEADER + 20]);
+        answer.extend(attributes.finish(1).split_off(HEADER_LENGTH));
+        assert!(association(&answer).is_some_and(|(_, seal)| seal == Seal([7; 20])));
+        skep_test_support::fuzz_bytes::each(&[answer, vec![0; POLICY + 64]], |answer| {
+            let _ = (association(answer), policy(answer));
+        });
+    }
+}

@@ -1,0 +1,109 @@
+//! Everybody on a node's overlays, found by address and by service without a look at the others.
+//!
+//! Part of the node's intent. Invariant: both ways lead to the same endpoints.
+
+use std::net::Ipv4Addr;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use imbl::OrdSet;
+use serde::{Deserialize, Serialize};
+use skep_common::keyed_map::{Keyed, KeyedSet};
+
+use crate::model::ids::{NetworkId, ServiceId};
+use crate::model::intent::{EndpointKey, OverlayEndpoint};
+
+/// Where an endpoint is among those of its service.
+type Member = (NetworkId, Option<ServiceId>, Ipv4Addr);
+
+/// One endpoint for each address of a network. A copy costs nothing, and what differs from it is found at once.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(from = "KeyedSet<OverlayEndpoint>", into = "KeyedSet<OverlayEndpoint>")]
+pub struct Endpoints {
+    all: KeyedSet<OverlayEndpoint>,
+    members: OrdSet<Member>,
+}
+
+impl Endpoints {
+    /// Adds one, in the place of whoever has its address.
+    pub fn insert(&mut self, endpoint: impl Into<Arc<OverlayEndpoint>>) {
+        let endpoint = endpoint.into();
+        let new = member(&endpoint);
+        if let Some(old) = self.all.insert(endpoint) {
+            self.members.remove(&member(&old));
+        }
+        self.members.insert(new);
+    }
+
+    /// Takes out whoever has an address on a network.
+    pub fn remove(&mut self, key: &EndpointKey) -> Option<Arc<OverlayEndpoint>> {
+        self.all.remove(key).inspect(|old| _ = self.members.remove(&member(old)))
+    }
+
+    /// Takes out all that do not stay.
+    pub fn retain(&mut self, mut stays: impl FnMut(&OverlayEndpoint) -> bool) {
+        for endpoint in self.all.clone().iter().filter(|endpoint| !stays(endpoint)) {
+            self.remove(&endpoint.key());
+        }
+    }
+
+    /// Everybody on a network.
+    pub fn on(&self, network: &NetworkId) -> impl Iterator<Item = &Arc<OverlayEndpoint>> + use<'_> {
+        self.all.range((network.clone(), Ipv4Addr::UNSPECIFIED)..=(network.clone(), Ipv4Addr::BROADCAST))
+    }
+
+    /// Those on a network that are of a service; with `None`, of none.
+    pub(crate) fn of(
+        &self,
+        network: &NetworkId,
+        service: Option<&ServiceId>,
+    ) -> impl Iterator<Item = &Arc<OverlayEndpoint>> + use<'_> {
+        let at = |address| (network.clone(), service.cloned(), address);
+        let members = self.members.range(at(Ipv4Addr::UNSPECIFIED)..=at(Ipv4Addr::BROADCAST));
+        members.filter_map(|(network, _, address)| self.all.get(&(network.clone(), *address)))
+    }
+}
+
+fn member(endpoint: &OverlayEndpoint) -> Member {
+    (endpoint.network.clone(), endpoint.service.clone(), endpoint.address)
+}
+
+impl Deref for Endpoints {
+    type Target = KeyedSet<OverlayEndpoint>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.all
+    }
+}
+
+impl PartialEq for Endpoints {
+    fn eq(&self, other: &Self) -> bool {
+        self.all == other.all
+    }
+}
+
+impl Eq for Endpoints {}
+
+impl From<KeyedSet<OverlayEndpoint>> for Endpoints {
+    fn from(all: KeyedSet<OverlayEndpoint>) -> Self {
+        Self { members: all.iter().map(|endpoint| member(endpoint)).collect(), all }
+    }
+}
+
+impl From<Endpoints> for KeyedSet<OverlayEndpoint> {
+    fn from(endpoints: Endpoints) -> Self {
+        endpoints.all
+    }
+}
+
+impl<I: Into<Arc<OverlayEndpoint>>> Extend<I> for Endpoints {
+    fn extend<All: IntoIterator<Item = I>>(&mut self, all: All) {
+        all.into_iter().for_each(|endpoint| self.insert(endpoint));
+    }
+}
+
+impl<I: Into<Arc<OverlayEndpoint>>> FromIterator<I> for Endpoints {
+    fn from_iter<All: IntoIterator<Item = I>>(all: All) -> Self {
+        KeyedSet::from_iter(all).into()
+    }
+}

@@ -1,0 +1,604 @@
+//! What callers ask for: containers' sandboxes, and a node's whole overlay data plane.
+//!
+//! Written by `runtime` (sandboxes) and by the swarm agent (node); everything below works from
+//! these types only. Invariant: ids are checked when they are made, the rest by `validate`, so that
+//! nothing can be planned from an intent that contradicts itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+
+use ipnet::{Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Serialize};
+use skep_common::PortProtocol;
+use skep_common::keyed_map::Keyed;
+
+use crate::error::{Error, Result};
+use crate::model::endpoints::Endpoints;
+use crate::model::ids::{MacAddress, NetworkId, SandboxId, ServiceId};
+use crate::model::ipam;
+use crate::model::names::{LINK_NAME_MAX, is_link_name};
+use crate::model::services::Services;
+
+/// A port of a container, published on the host.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PortMapping {
+    /// Host address to publish on; `None` for all of them, of each family that the container has.
+    pub host_ip: Option<IpAddr>,
+    /// Host port; `None` for a free one between 32768 and 60999, if possible the same at each start.
+    pub host_port: Option<u16>,
+    /// Port in the container.
+    pub container_port: u16,
+    /// Protocol.
+    pub protocol: PortProtocol,
+}
+
+/// A network to join.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "kind", content = "id")]
+pub enum NetworkRef {
+    /// A bridge network of this machine, as in its [`crate::NetworkStore`].
+    Local(NetworkId),
+    /// An overlay of the swarm, as in the [`NodeIntent`] applied last.
+    Overlay(NetworkId),
+}
+
+impl NetworkRef {
+    /// The network's id.
+    pub fn id(&self) -> &NetworkId {
+        match self {
+            Self::Local(id) | Self::Overlay(id) => id,
+        }
+    }
+}
+
+/// One leg of a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndpointIntent {
+    /// The network to join.
+    pub network: NetworkRef,
+    /// Address to have. Local networks: `None` for any free one. Overlay: given by the cluster.
+    #[serde(default)]
+    pub address: Option<Ipv4Addr>,
+    /// IPv6 address to have on a local network that has them; `None` for any free one.
+    #[serde(default)]
+    pub ipv6_address: Option<Ipv6Addr>,
+    /// Link-local addresses to have beside those.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub link_local: Vec<IpAddr>,
+    /// What its interface in the container is called; `None` for the next free name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
+    /// Settings of that interface, in dotted form and with `IFNAME` for its name (`net.ipv4.conf.IFNAME.forwarding`).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sysctls: BTreeMap<String, String>,
+    /// MAC address; `None` for 02:42 and the address's octets.
+    #[serde(default)]
+    pub mac: Option<MacAddress>,
+    /// Names for which other containers of this network find this one (container name, short id,
+    /// aliases). Ignored on the default bridge network, which has no names, and on overlays, where
+    /// they come with the [`NodeIntent`].
+    #[serde(default)]
+    pub aliases: Vec<String>,
+    /// The leg with the highest gateway priority has the default route; ties: the first leg.
+    #[serde(default)]
+    pub gateway_priority: i32,
+    /// On the network of the routing mesh: the ports that lead to this container. They are those its task was made
+    /// with, for the service's may have changed since.
+    #[serde(default)]
+    pub published: Vec<PublishedPort>,
+}
+
+impl EndpointIntent {
+    /// A leg on `network` with all else left to be chosen.
+    pub fn new(network: NetworkRef) -> Self {
+        Self {
+            network,
+            address: None,
+            ipv6_address: None,
+            link_local: Vec::new(),
+            interface: None,
+            sysctls: BTreeMap::new(),
+            mac: None,
+            aliases: Vec::new(),
+            gateway_priority: 0,
+            published: Vec::new(),
+        }
+    }
+}
+
+/// Ports, in the container's namespace, on which its DNS is answered: 127.0.0.11:53 leads there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsPorts {
+    /// UDP port on 127.0.0.11.
+    pub udp: u16,
+    /// TCP port on 127.0.0.11.
+    pub tcp: u16,
+}
+
+/// The network a container is to have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxIntent {
+    /// The container's id.
+    pub id: SandboxId,
+    /// The container's name, for messages and `network inspect`.
+    pub name: String,
+    /// Its legs, in order: the first is eth0. None at all is docker's network `none`. A leg on
+    /// the gateway bridge is added for containers of overlays that are not internal.
+    pub endpoints: Vec<EndpointIntent>,
+    /// Its published ports.
+    #[serde(default)]
+    pub ports: Vec<PortMapping>,
+    /// Network settings of its namespace, in dotted form as `--sysctl` has them (`net.…` only).
+    #[serde(default)]
+    pub sysctls: BTreeMap<String, String>,
+    /// Where its DNS is answered, if that is known already.
+    #[serde(default)]
+    pub dns: Option<DnsPorts>,
+}
+
+impl SandboxIntent {
+    /// A sandbox with nothing but a loopback.
+    pub fn new(id: SandboxId, name: impl Into<String>) -> Self {
+        Self { id, name: name.into(), endpoints: Vec::new(), ports: Vec::new(), sysctls: BTreeMap::new(), dns: None }
+    }
+
+    /// Checks what can be checked without looking at anything else.
+    ///
+    /// # Errors
+    /// [`Error::InvalidIntent`].
+    pub fn validate(&self) -> Result<()> {
+        let invalid =
+            |reason: String| Err(Error::InvalidIntent { subject: format!("container {}", self.name), reason });
+        let mut seen = BTreeSet::new();
+        for endpoint in &self.endpoints {
+            if !seen.insert(&endpoint.network) {
+                return invalid(format!("network {} is listed twice", endpoint.network.id()));
+            }
+            if matches!(endpoint.network, NetworkRef::Overlay(_)) && endpoint.address.is_none() {
+                return invalid(format!("overlay {} comes without an address", endpoint.network.id()));
+            }
+        }
+        let mut interfaces = self.endpoints.iter().filter_map(|endpoint| endpoint.interface.as_deref());
+        if let Some(name) = interfaces.find(|name| *name == "lo" || !is_link_name(name, LINK_NAME_MAX)) {
+            return invalid(format!("no interface of it can be called {name:?}"));
+        }
+        let of_links = self.endpoints.iter().flat_map(|endpoint| endpoint.sysctls.keys());
+        if let Some(name) =
+            self.sysctls.keys().chain(of_links).find(|name| crate::model::sysctl_name::path(name).is_none())
+        {
+            return invalid(format!("sysctl {name:?} is not one of a network namespace (net.…)"));
+        }
+        if self.ports.iter().any(|port| port.container_port == 0 || port.host_port == Some(0)) {
+            return invalid("port 0 cannot be published".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// An overlay network as it is to be on this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverlayIntent {
+    /// Its id.
+    pub id: NetworkId,
+    /// Its name.
+    pub name: String,
+    /// Its subnet.
+    pub subnet: Ipv4Net,
+    /// Its IPv6 subnet, of 96 bits at most: the rest of each address is the IPv4 address.
+    #[serde(default)]
+    pub ipv6_subnet: Option<Ipv6Net>,
+    /// Its gateway: the address of the bridge, the same on every node.
+    pub gateway: Ipv4Addr,
+    /// Its further subnets, each as its gateway's address with the length of its prefix. All are on one wire.
+    #[serde(default)]
+    pub more_subnets: Vec<Ipv4Net>,
+    /// VXLAN network identifier, 24 bits.
+    pub vni: u32,
+    /// Whether it is the network of the routing mesh.
+    #[serde(default)]
+    pub ingress: bool,
+    /// On the mesh's network: clients keep their addresses. Every node's tasks have to know the way back to them.
+    #[serde(default)]
+    pub keeps_source: bool,
+    /// Link MTU in octets; `None` for the underlay's less 50.
+    #[serde(default)]
+    pub mtu: Option<u32>,
+    /// Whether its containers get no way out.
+    #[serde(default)]
+    pub internal: bool,
+    /// Whether its packets are sealed between the nodes, with the keys in [`NodeIntent::sealed`].
+    #[serde(default)]
+    pub encrypted: bool,
+    /// This node's load-balancer address on it; `None` when this node balances nothing there.
+    #[serde(default)]
+    pub lb_address: Option<Ipv4Addr>,
+}
+
+/// Somebody on an overlay: a task's leg, or another node's load balancer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverlayEndpoint {
+    /// The overlay.
+    pub network: NetworkId,
+    /// Its address there.
+    pub address: Ipv4Addr,
+    /// Data-path address of the node it is on.
+    pub node_address: Ipv4Addr,
+    /// The service it serves; `None` for attached containers and load balancers.
+    #[serde(default)]
+    pub service: Option<ServiceId>,
+    /// Whether it takes new connections, and is in DNS.
+    pub serving: bool,
+    /// Whether it keeps those that it has, where it takes no new ones. One that does neither has none.
+    #[serde(default)]
+    pub draining: bool,
+    /// Names it is found by (task's container name, host name, aliases of an attached container).
+    #[serde(default)]
+    pub names: Vec<String>,
+}
+
+/// What tells endpoints apart: their network and their address.
+pub(crate) type EndpointKey = (NetworkId, Ipv4Addr);
+
+impl Keyed for OverlayEndpoint {
+    type Key = EndpointKey;
+
+    fn key(&self) -> EndpointKey {
+        (self.network.clone(), self.address)
+    }
+}
+
+impl OverlayEndpoint {
+    /// Whether it answers those that it has: of a task that is neither serving nor draining, the node is down.
+    pub(crate) fn is_there(&self) -> bool {
+        self.service.is_none() || self.serving || self.draining
+    }
+
+    /// Checks that it fits on its network.
+    pub(crate) fn validate(&self, network: Option<&OverlayIntent>) -> Result<()> {
+        let refuse = |reason| invalid(&format!("endpoint {}", self.address), reason);
+        match network.map(|network| network.subnet_of(self.address)) {
+            None => refuse("its network is not listed"),
+            Some(None) => refuse("it is outside of its network's subnet"),
+            Some(Some(_)) => Ok(()),
+        }
+    }
+}
+
+/// A port published on every node through the routing mesh.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PublishedPort {
+    /// The one address of the nodes at which it is; `None`: all.
+    #[serde(default)]
+    pub host_ip: Option<IpAddr>,
+    /// Port on the nodes.
+    pub published: u16,
+    /// Port in the tasks.
+    pub target: u16,
+    /// Protocol.
+    pub protocol: PortProtocol,
+    /// Whether its clients appear to come from the node that they were let in by.
+    #[serde(default)]
+    pub masquerade: bool,
+}
+
+/// What no two ports of the mesh have in common.
+pub(crate) type PortNumber = (PortProtocol, u16);
+
+impl PublishedPort {
+    pub(crate) fn number(&self) -> PortNumber {
+        (self.protocol, self.published)
+    }
+}
+
+/// Which backend a new connection to a service gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Balance {
+    /// One after the other.
+    #[default]
+    RoundRobin,
+    /// The one with the fewest. Where the kernel has no IPVS: one after the other.
+    LeastConnections,
+    /// Always the same for one client address, as long as that serves, whichever node is asked.
+    Source,
+}
+
+/// A service's presence on one overlay. A service on several overlays comes once for each.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceIntent {
+    /// The service.
+    pub id: ServiceId,
+    /// Its name.
+    pub name: String,
+    /// Its further names on this overlay.
+    #[serde(default)]
+    pub aliases: Vec<String>,
+    /// The overlay.
+    pub network: NetworkId,
+    /// Its virtual address there; `None` with `--endpoint-mode dnsrr`.
+    #[serde(default)]
+    pub vip: Option<Ipv4Addr>,
+    /// How its connections are spread.
+    #[serde(default)]
+    pub balance: Balance,
+    /// How long a connection without traffic keeps its backend, in seconds; `None`: for as long as the kernel knows it.
+    #[serde(default)]
+    pub idle_seconds: Option<u32>,
+    /// Ports published through the mesh: on the ingress network only.
+    #[serde(default)]
+    pub ports: Vec<PublishedPort>,
+}
+
+/// What tells services' presences apart: their network and their id.
+pub(crate) type ServiceKey = (NetworkId, ServiceId);
+
+impl Keyed for ServiceIntent {
+    type Key = ServiceKey;
+
+    fn key(&self) -> ServiceKey {
+        (self.network.clone(), self.id.clone())
+    }
+}
+
+/// A key for AES-GCM in ESP: 16 octets for AES, and 4 of salt (RFC 4106, section 8.1).
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub struct Seal(pub [u8; 20]);
+
+impl fmt::Debug for Seal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Seal(hidden)")
+    }
+}
+
+/// One of several keys that follow each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NumberedSeal {
+    /// Grows by one with each.
+    pub number: u32,
+    /// The key.
+    pub seal: Seal,
+}
+
+/// A node with which packets of encrypted overlays are exchanged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SealedPeer {
+    /// Its data-path address.
+    pub node: Ipv4Addr,
+    /// What packets to it are sealed with.
+    pub outgoing: NumberedSeal,
+    /// What packets from it may be sealed with: the last eight at most.
+    pub incoming: Vec<NumberedSeal>,
+}
+
+/// UDP port of VXLAN (RFC 7348, section 5), where a swarm has chosen no other.
+pub(crate) const VXLAN_PORT: u16 = 4789;
+
+fn default_data_path_port() -> u16 {
+    VXLAN_PORT
+}
+
+/// The whole desired overlay data plane of this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeIntent {
+    /// This node's id.
+    pub node_id: String,
+    /// Local address for VXLAN traffic.
+    pub data_path_address: Ipv4Addr,
+    /// UDP port of VXLAN traffic, the same on every node.
+    #[serde(default = "default_data_path_port")]
+    pub data_path_port: u16,
+    /// Octets of a packet that gets from every node to every other; `None` to go by this node's link.
+    #[serde(default)]
+    pub underlay_mtu: Option<u32>,
+    /// Every node sends from the address that the others know it by: frames of overlays are taken from no others.
+    #[serde(default)]
+    pub untranslated: bool,
+    /// Overlays that are to be on this node.
+    #[serde(default)]
+    pub networks: Vec<OverlayIntent>,
+    /// Everybody on these overlays, here and elsewhere. Where they are made from a copy of those before, only what has
+    /// changed is looked at.
+    #[serde(default)]
+    pub endpoints: Endpoints,
+    /// Services on these overlays; of them the same holds.
+    #[serde(default)]
+    pub services: Services,
+    /// The other nodes on encrypted overlays. `None` while the keys are not known: those in the kernel stay. **On no disk.**
+    #[serde(skip)]
+    pub sealed: Option<Vec<SealedPeer>>,
+}
+
+impl NodeIntent {
+    /// A node with no overlays.
+    pub fn new(node_id: impl Into<String>, data_path_address: Ipv4Addr) -> Self {
+        Self {
+            node_id: node_id.into(),
+            data_path_address,
+            data_path_port: VXLAN_PORT,
+            underlay_mtu: None,
+            untranslated: false,
+            networks: Vec::new(),
+            endpoints: Endpoints::default(),
+            services: Services::default(),
+            sealed: None,
+        }
+    }
+
+    /// Leaves out what is nowhere on this node: endpoints and services of networks that are not listed. What is `known` has none.
+    pub(crate) fn without_strays(&self, known: Option<&Self>) -> Self {
+        let listed: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
+        let (known, mut kept) = (self.on_same_networks(known), self.clone());
+        for stray in self.endpoints.new_since(&known.endpoints).filter(|it| !listed.contains(&it.network)) {
+            kept.endpoints.remove(&stray.key());
+        }
+        for stray in self.services.new_since(&known.services).filter(|it| !listed.contains(&it.network)) {
+            kept.services.remove(&stray.key());
+        }
+        kept
+    }
+
+    /// Those who are known to fit on its networks: nobody, unless they are the same.
+    fn on_same_networks(&self, known: Option<&Self>) -> Self {
+        known.filter(|known| known.networks == self.networks).map_or_else(|| self.frame(), Self::clone)
+    }
+
+    /// The same with nobody on its networks.
+    pub(crate) fn frame(&self) -> Self {
+        Self {
+            node_id: self.node_id.clone(),
+            networks: self.networks.clone(),
+            endpoints: Endpoints::default(),
+            services: Services::default(),
+            sealed: self.sealed.clone(),
+            ..*self
+        }
+    }
+
+    /// Who has an address.
+    pub(crate) fn endpoint(&self, network: &NetworkId, address: Ipv4Addr) -> Option<&OverlayEndpoint> {
+        self.endpoints.get(&(network.clone(), address)).map(Arc::as_ref)
+    }
+
+    /// A service on a network.
+    pub(crate) fn service(&self, network: &NetworkId, id: &ServiceId) -> Option<&Arc<ServiceIntent>> {
+        self.services.get(&(network.clone(), id.clone()))
+    }
+
+    /// Who may have connections and is not there any more in `after`, or gets nothing new.
+    pub(crate) fn lost_endpoints<'a>(&'a self, after: &'a Self) -> impl Iterator<Item = &'a OverlayEndpoint> {
+        after.endpoints.since(&self.endpoints).filter_map(|(then, now)| {
+            let then = then.filter(|then| then.is_there())?;
+            now.is_none_or(|now| !now.is_there() || then.serving && !now.serving).then_some(then.as_ref())
+        })
+    }
+
+    /// Checks that networks, endpoints and services fit together.
+    ///
+    /// # Errors
+    /// [`Error::InvalidIntent`].
+    pub fn validate(&self) -> Result<()> {
+        self.validate_since(None)
+    }
+
+    /// The same, without a look at those who are in an intent that is `known` to be valid.
+    pub(crate) fn validate_since(&self, known: Option<&Self>) -> Result<()> {
+        let (mut networks, mut identifiers) = (BTreeMap::new(), BTreeSet::new());
+        for network in &self.networks {
+            network.validate()?;
+            if networks.insert(&network.id, network).is_some() {
+                return invalid(&network.name, "the network is listed twice");
+            }
+            if !identifiers.insert(network.vni) {
+                return invalid(&network.name, "its VXLAN identifier is another network's");
+            }
+        }
+        if self.data_path_port == 0 {
+            return invalid("node", "0 is no port for VXLAN traffic");
+        }
+        if self.networks.iter().filter(|network| network.ingress).count() > 1 {
+            return invalid("node", "there are two ingress networks");
+        }
+        if self.services.len() > SERVICES_MAX {
+            return invalid("node", &format!("its networks have more than {SERVICES_MAX} services"));
+        }
+        let known = self.on_same_networks(known);
+        for endpoint in self.endpoints.new_since(&known.endpoints) {
+            endpoint.validate(networks.get(&endpoint.network).copied())?;
+        }
+        let is_taken = |number| self.services.times_published(number) > 1;
+        for service in self.services.new_since(&known.services) {
+            service.validate(networks.get(&service.network).copied(), is_taken)?;
+        }
+        Ok(())
+    }
+}
+
+impl ServiceIntent {
+    /// Checks that it fits on its network, beside those by whom a port `is_taken`.
+    pub(crate) fn validate(
+        &self,
+        network: Option<&OverlayIntent>,
+        mut is_taken: impl FnMut(PortNumber) -> bool,
+    ) -> Result<()> {
+        let Some(network) = network else { return self.refuse("its network is not listed") };
+        if !self.ports.is_empty() && !network.ingress {
+            return self.refuse("ports are published on a network that is not the ingress network");
+        }
+        if self.vip.is_some_and(|vip| network.subnet_of(vip).is_none()) {
+            return self.refuse("its virtual address is outside of its network's subnet");
+        }
+        match self.ports.iter().find(|port| is_taken(port.number())) {
+            Some(port) => self.refuse(&format!("port {}/{} is published twice", port.published, port.protocol)),
+            None => Ok(()),
+        }
+    }
+
+    fn refuse(&self, reason: &str) -> Result<()> {
+        invalid(&format!("service {}", self.name), reason)
+    }
+}
+
+impl OverlayIntent {
+    /// Its subnets, each with its gateway.
+    pub(crate) fn subnets(&self) -> impl Iterator<Item = (Ipv4Net, Ipv4Addr)> {
+        let more = self.more_subnets.iter().map(|gateway| (gateway.trunc(), gateway.addr()));
+        std::iter::once((self.subnet, self.gateway)).chain(more)
+    }
+
+    /// The subnet in which an address is, with its gateway.
+    pub(crate) fn subnet_of(&self, address: Ipv4Addr) -> Option<(Ipv4Net, Ipv4Addr)> {
+        self.subnets().find(|(subnet, _)| subnet.contains(&address))
+    }
+
+    /// An address on it as intents name it: of one of IPv6, that of IPv4 which it goes with.
+    pub(crate) fn ipv4_of(&self, address: IpAddr) -> Option<Ipv4Addr> {
+        match address {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(address) => crate::model::ipv6::ipv4_beside(self.ipv6_subnet?, address),
+        }
+    }
+
+    fn validate(&self) -> Result<()> {
+        let subject = format!("network {}", self.name);
+        if self.vni == 0 || self.vni >= 1 << 24 {
+            return invalid(&subject, "its VXLAN identifier is not between 1 and 16777215");
+        }
+        if self.ipv6_subnet.is_some_and(|subnet| subnet.prefix_len() > 96) {
+            return invalid(
+                &subject,
+                "its IPv6 subnet has no room for the IPv4 addresses: it may have 96 bits at most",
+            );
+        }
+        if !self.subnet.contains(&self.gateway) {
+            return invalid(&subject, "its gateway is outside of its subnet");
+        }
+        if self.lb_address.is_some_and(|address| self.subnet_of(address).is_none()) {
+            return invalid(&subject, "the load balancer's address is outside of its subnet");
+        }
+        if self.ingress && !self.more_subnets.is_empty() {
+            // There, the end of an address says over which balancer a client came in.
+            return invalid(&subject, "the routing mesh's network has more than one subnet");
+        }
+        let subnets: Vec<Ipv4Net> = self.subnets().map(|(subnet, _)| subnet).collect();
+        let overlaps = |(index, subnet): (usize, &Ipv4Net)| subnets[..index].iter().any(|it| ipam::overlap(it, subnet));
+        if subnets.iter().enumerate().any(overlaps) {
+            return invalid(&subject, "two of its subnets have addresses in common");
+        }
+        Ok(())
+    }
+}
+
+fn invalid<T>(subject: &str, reason: &str) -> Result<T> {
+    Err(Error::InvalidIntent { subject: subject.to_owned(), reason: reason.to_owned() })
+}
+
+/// So many backends of a service get connections: the lower half of a connection's mark says which, the upper of what service.
+pub(crate) const SLOTS: u32 = 1 << 16;
+
+/// Marks of services begin here.
+pub(crate) const FIRST_MARK: u32 = 0x100;
+
+/// So many services have marks on a node; one on several networks counts for each.
+pub(crate) const SERVICES_MAX: usize = (u32::MAX / SLOTS - FIRST_MARK) as usize;

@@ -1,0 +1,165 @@
+//! The IPv6 side of a network of this machine: its subnet, and who has which address of it.
+//!
+//! Used by the network store and by `connect`. Invariants: those of [`crate::model::ipam`], in the other family.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnet::Ipv6Net;
+use serde::{Deserialize, Serialize};
+use skep_common::names::random_id;
+
+use crate::model::ids::MacAddress;
+use crate::model::ipam;
+
+/// What of a unique local prefix belongs to one site (RFC 4193, section 3.1), in bits.
+const SITE: u8 = 48;
+/// One network of a site, in bits (RFC 4291, section 2.5.4).
+const NETWORK: u8 = 64;
+
+/// The largest packet that each link has to take (RFC 8200, section 5), in octets: the kernel has no IPv6 on one that does not.
+pub(crate) const LEAST_MTU: u32 = 1280;
+
+/// What links give themselves (RFC 4291, section 2.5.6).
+pub(crate) const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 64);
+
+/// IPv6 addresses of a network: as asked for, or, where a network is defined, as they are.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Ipv6Pool {
+    /// Its subnet; asked for as `None`, it is one of this machine's own.
+    #[serde(default)]
+    pub subnet: Option<Ipv6Net>,
+    /// The bridge's own address in the subnet; asked for as `None`, it is the first.
+    #[serde(default)]
+    pub gateway: Option<Ipv6Addr>,
+    /// Part of the subnet from which addresses are taken.
+    #[serde(default)]
+    pub ip_range: Option<Ipv6Net>,
+    /// Addresses of others in the subnet, by what they are called: no container is given them.
+    #[serde(default)]
+    pub reserved: BTreeMap<String, Ipv6Addr>,
+}
+
+impl Ipv6Pool {
+    /// Fills in what was not asked for. `taken` are the subnets that others have; `site` tells this machine from others.
+    ///
+    /// # Errors
+    /// What does not fit together, in words.
+    pub(crate) fn settle(&self, site: &str, taken: &[Ipv6Net]) -> Result<Self, String> {
+        let subnet = match self.subnet {
+            Some(subnet) => subnet.trunc(),
+            None => first_free(site_prefix(site), taken).ok_or("no IPv6 subnet of this machine is free")?,
+        };
+        if subnet.prefix_len() > 126 {
+            return Err(format!("{subnet} has no room for hosts"));
+        }
+        let gateway = match self.gateway {
+            Some(gateway) => gateway,
+            None => Ipv6Addr::from_bits(subnet.network().to_bits() + 1),
+        };
+        if !is_host_address(&subnet, gateway) {
+            return Err(format!("{gateway} cannot be the gateway of {subnet}"));
+        }
+        if self.ip_range.is_some_and(|range| !subnet.contains(&range)) {
+            return Err(format!("the address range is outside of {subnet}"));
+        }
+        let is_stray = |address: Ipv6Addr| !is_host_address(&subnet, address) || address == gateway;
+        if let Some((name, address)) = self.reserved.iter().find(|(_, address)| is_stray(**address)) {
+            return Err(format!("the auxiliary address {name}={address} is none of the others of {subnet}"));
+        }
+        Ok(Self { subnet: Some(subnet), gateway: Some(gateway), ..self.clone() })
+    }
+
+    /// The lowest address that nobody has.
+    pub(crate) fn lowest_free(&self, used: &BTreeSet<Ipv6Addr>) -> Option<Ipv6Addr> {
+        let subnet = self.subnet?;
+        let range = self.ip_range.unwrap_or(subnet);
+        let used = used.range(range.network()..).map(|address| address.to_bits());
+        let fits = |candidate| is_host_address(&subnet, Ipv6Addr::from_bits(candidate));
+        ipam::lowest(range.network().to_bits()..=range.broadcast().to_bits(), used, fits).map(Ipv6Addr::from_bits)
+    }
+}
+
+/// Whether `address` may be given to a host of `subnet`: the lowest means its routers (RFC 4291, section 2.6.1).
+pub(crate) fn is_host_address(subnet: &Ipv6Net, address: Ipv6Addr) -> bool {
+    subnet.contains(&address) && address != subnet.network()
+}
+
+/// The address that a link gives itself (RFC 4291, appendix A).
+pub(crate) fn link_local(mac: MacAddress) -> Ipv6Addr {
+    let [a, b, c, d, e, f] = mac.0;
+    Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
+}
+
+/// The address that goes with an IPv4 address on an overlay: nobody has to give it out, and every node knows it.
+pub(crate) fn beside(subnet: Ipv6Net, address: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::from_bits(subnet.network().to_bits() | u128::from(address.to_bits()))
+}
+
+/// The IPv4 address with which one of an overlay's goes.
+pub(crate) fn ipv4_beside(subnet: Ipv6Net, address: Ipv6Addr) -> Option<Ipv4Addr> {
+    let low = Ipv4Addr::from_bits(address.to_bits() as u32);
+    (beside(subnet, low) == address).then_some(low)
+}
+
+/// Whether two networks have an address in common.
+pub(crate) fn overlap(a: &Ipv6Net, b: &Ipv6Net) -> bool {
+    a.contains(&b.network()) || b.contains(&a.network())
+}
+
+/// A unique local prefix that follows from 40 random bits, written in hexadecimal digits (RFC 4193).
+fn site_prefix(site: &str) -> Ipv6Net {
+    let random = site.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
+    Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd << 120 | random << 80), SITE)
+}
+
+/// A subnet that nobody else has (RFC 4193): its bits are random.
+#[must_use]
+pub fn unique_local_subnet() -> Ipv6Net {
+    let random = random_id();
+    let subnet = random.get(10..14).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
+    let site = site_prefix(&random).network().to_bits();
+    Ipv6Net::new_assert(Ipv6Addr::from_bits(site | subnet << 64), NETWORK)
+}
+
+fn first_free(site: Ipv6Net, taken: &[Ipv6Net]) -> Option<Ipv6Net> {
+    site.subnets(NETWORK).ok()?.find(|subnet| !taken.iter().any(|other| overlap(subnet, other)))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_not_asked_for_is_this_machines_own() {
+        let site = "0123456789abcdef";
+        let first = Ipv6Pool::default().settle(site, &[]).unwrap();
+        assert_eq!(first.subnet.unwrap().to_string(), "fd01:2345:6789::/64");
+        assert_eq!(first.gateway.unwrap().to_string(), "fd01:2345:6789::1");
+        let second = Ipv6Pool::default().settle(site, &[first.subnet.unwrap()]).unwrap();
+        assert_eq!(second.subnet.unwrap().to_string(), "fd01:2345:6789:1::/64");
+        let gateway = first.gateway.unwrap();
+        let used = BTreeSet::from([gateway, "fd01:2345:6789::2".parse().unwrap()]);
+        assert_eq!(first.lowest_free(&used).unwrap().to_string(), "fd01:2345:6789::3");
+        let ranged = Ipv6Pool { ip_range: Some("fd01:2345:6789::ff00/120".parse().unwrap()), ..first };
+        assert_eq!(ranged.lowest_free(&used).unwrap().to_string(), "fd01:2345:6789::ff00");
+    }
+
+    #[test]
+    fn refuses_what_does_not_fit() {
+        let pool = |subnet: &str, gateway: &str| Ipv6Pool {
+            subnet: Some(subnet.parse().unwrap()),
+            gateway: Some(gateway.parse().unwrap()),
+            ..Ipv6Pool::default()
+        };
+        for (subnet, gateway, words) in [
+            ("2001:db8::/64", "2001:db9::1", "cannot be the gateway"),
+            ("2001:db8::/64", "2001:db8::", "cannot be the gateway"),
+            ("2001:db8::/127", "2001:db8::1", "no room for hosts"),
+        ] {
+            let error = pool(subnet, gateway).settle("", &[]).unwrap_err();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+}

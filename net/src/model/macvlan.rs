@@ -1,0 +1,157 @@
+//! Networks whose containers are on a link of the host with addresses of their own: macvlan and ipvlan, see ip-link(8).
+//!
+//! The kernel hands their frames to that link: no bridge, no address translation, no rule of the host's. By the kernel's
+//! design, the host itself does not reach them over that link.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::names::MTU;
+use crate::model::network::NetworkDriver;
+
+const PARENT_OPTION: &str = "parent";
+const MACVLAN_OPTION: &str = "macvlan_mode";
+const IPVLAN_OPTION: &str = "ipvlan_mode";
+
+/// How containers share a link of the host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Sharing {
+    /// Each has a MAC address; they reach each other.
+    MacvlanBridge,
+    /// The same, by way of a switch that sends frames back where they came from.
+    MacvlanVepa,
+    /// The same, but they do not reach each other.
+    MacvlanPrivate,
+    /// One container has the link for itself.
+    MacvlanPassthru,
+    /// They have the link's MAC address, and answer for their own IP addresses.
+    IpvlanL2,
+    /// The host routes for them; nothing is broadcast.
+    IpvlanL3,
+    /// The same, and the host's rules see it.
+    IpvlanL3s,
+}
+
+impl Sharing {
+    /// The networks that share a link so.
+    pub(crate) fn driver(self) -> NetworkDriver {
+        match self {
+            Self::MacvlanBridge | Self::MacvlanVepa | Self::MacvlanPrivate | Self::MacvlanPassthru => {
+                NetworkDriver::Macvlan
+            }
+            Self::IpvlanL2 | Self::IpvlanL3 | Self::IpvlanL3s => NetworkDriver::Ipvlan,
+        }
+    }
+
+    /// Whether the way out is the link itself, and no gateway on it.
+    pub(crate) fn is_routed(self) -> bool {
+        matches!(self, Self::IpvlanL3 | Self::IpvlanL3s)
+    }
+}
+
+/// The link of the host that the containers of a network are on.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Parent {
+    /// Its name.
+    pub link: String,
+    /// How they share it.
+    pub sharing: Sharing,
+}
+
+/// A VLAN (IEEE 802.1Q) of a link of the host, made for a network whose parent it is.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Vlan {
+    /// The link's name.
+    pub link: String,
+    /// Its number on that link.
+    pub id: u16,
+}
+
+impl Vlan {
+    /// That of a name as docker has them, `eth0.50`.
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        let (link, id) = name.rsplit_once('.')?;
+        let id = id.parse().ok().filter(|id| (1..=4094).contains(id))?;
+        Some(Self { link: link.to_owned(), id })
+    }
+}
+
+impl Parent {
+    /// From docker's options of a network; `None` for a driver that needs no such link.
+    ///
+    /// # Errors
+    /// What is wrong with them.
+    pub(crate) fn read(driver: NetworkDriver, options: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
+        let (name, option, modes): (_, _, &[(&str, Sharing)]) = match driver {
+            NetworkDriver::Macvlan => (
+                "macvlan",
+                MACVLAN_OPTION,
+                &[
+                    ("bridge", Sharing::MacvlanBridge),
+                    ("vepa", Sharing::MacvlanVepa),
+                    ("private", Sharing::MacvlanPrivate),
+                    ("passthru", Sharing::MacvlanPassthru),
+                ],
+            ),
+            NetworkDriver::Ipvlan => (
+                "ipvlan",
+                IPVLAN_OPTION,
+                &[("l2", Sharing::IpvlanL2), ("l3", Sharing::IpvlanL3), ("l3s", Sharing::IpvlanL3s)],
+            ),
+            NetworkDriver::Bridge | NetworkDriver::Host | NetworkDriver::Null => return Ok(None),
+        };
+        let Some(link) = options.get(PARENT_OPTION).filter(|link| !link.is_empty()) else {
+            return Err(format!("a {name} network is on a link of this machine: add --opt {PARENT_OPTION}=LINK"));
+        };
+        let unknown = options.keys().find(|key| ![PARENT_OPTION, option, MTU].contains(&key.as_str()));
+        if let Some(unknown) = unknown {
+            return Err(format!("option {unknown} is not supported for {name} networks"));
+        }
+        let asked = options.get(option).map_or(modes[0].0, String::as_str);
+        match modes.iter().find(|(mode, _)| *mode == asked) {
+            Some((_, sharing)) => Ok(Some(Self { link: link.clone(), sharing: *sharing })),
+            None => {
+                let known: Vec<&str> = modes.iter().map(|(mode, _)| *mode).collect();
+                Err(format!("option {option}={asked} is none of {}", known.join(", ")))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vlan_is_named_after_its_link() {
+        assert_eq!(Vlan::named("eth0.50"), Some(Vlan { link: "eth0".to_owned(), id: 50 }));
+        for other in ["eth0", "eth0.", "eth0.0", "eth0.4095", "eth0.x"] {
+            assert_eq!(Vlan::named(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn options_say_which_link_and_how() {
+        let read = |driver, options: &[(&str, &str)]| {
+            let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            Parent::read(driver, &options)
+        };
+        let parent = |sharing| Some(Parent { link: "eth0".to_owned(), sharing });
+        let (macvlan, ipvlan) = (NetworkDriver::Macvlan, NetworkDriver::Ipvlan);
+        assert_eq!(read(macvlan, &[("parent", "eth0")]).unwrap(), parent(Sharing::MacvlanBridge));
+        let l3 = [("parent", "eth0"), ("ipvlan_mode", "l3")];
+        assert_eq!(read(ipvlan, &l3).unwrap(), parent(Sharing::IpvlanL3));
+        assert_eq!(read(NetworkDriver::Bridge, &l3).unwrap(), None);
+        for (driver, options, words) in [
+            (macvlan, &[][..], "add --opt parent=LINK"),
+            (macvlan, &l3, "option ipvlan_mode is not supported for macvlan"),
+            (ipvlan, &[("parent", "eth0"), ("ipvlan_mode", "l4")], "none of l2, l3, l3s"),
+        ] {
+            let error = read(driver, options).unwrap_err();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+}

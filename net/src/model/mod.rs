@@ -1,0 +1,322 @@
+//! The objects that plans are made of, and observations too: namespaces with links, addresses,
+//! routes, neighbours, rules and virtual servers.
+//!
+//! Made by plan (what should be) and by observe (what is); compared by diff. No kernel here.
+
+pub(crate) mod endpoints;
+pub(crate) mod ids;
+pub(crate) mod intent;
+pub(crate) mod ipam;
+pub(crate) mod ipv6;
+pub(crate) mod macvlan;
+pub(crate) mod names;
+pub(crate) mod network;
+pub(crate) mod op;
+pub(crate) mod results;
+pub(crate) mod ruleset;
+pub(crate) mod services;
+pub(crate) mod sysctl_name;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+use crate::model::ids::MacAddress;
+use crate::model::intent::{Balance, Seal};
+
+use crate::model::macvlan::{Parent, Vlan};
+use crate::model::ruleset::Fingerprint;
+use crate::model::ruleset::Ruleset;
+
+/// A network namespace.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Place {
+    /// The one this process is in.
+    Host,
+    /// The one whose file below RUN_ROOT/netns has this name.
+    Named(String),
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Host => f.write_str("the host's namespace"),
+            Self::Named(name) => write!(f, "namespace {name}"),
+        }
+    }
+}
+
+/// Namespaces and what is in them.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Plan {
+    pub(crate) places: BTreeMap<Place, Space>,
+}
+
+impl Plan {
+    /// The content of a namespace, which comes into being if need be.
+    pub(crate) fn space(&mut self, place: &Place) -> &mut Space {
+        self.places.entry(place.clone()).or_default()
+    }
+
+    /// Of tables that are as they are known to be, it is known what they hold.
+    pub(crate) fn recognise(&mut self, known: &Self) {
+        for (place, space) in &mut self.places {
+            let Some(known) = known.places.get(place) else { continue };
+            for (seen, known) in [
+                (&mut space.firewall, &known.firewall),
+                (&mut space.firewall_ipv6, &known.firewall_ipv6),
+                (&mut space.guard, &known.guard),
+            ] {
+                if seen == known {
+                    seen.clone_from(known);
+                }
+            }
+        }
+    }
+}
+
+/// Which Internet protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub(crate) enum Family {
+    #[default]
+    Ipv4,
+    Ipv6,
+}
+
+impl Family {
+    pub(crate) const ALL: [Self; 2] = [Self::Ipv4, Self::Ipv6];
+
+    /// That of an address.
+    pub(crate) fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::Ipv4 } else { Self::Ipv6 }
+    }
+}
+
+/// What passes one table of rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Layer {
+    /// Routed packets.
+    Packets(Family),
+    /// What comes in at the ports of bridges.
+    Frames,
+}
+
+impl Layer {
+    pub(crate) const ALL: [Self; 3] = [Self::Packets(Family::Ipv4), Self::Packets(Family::Ipv6), Self::Frames];
+}
+
+impl Default for Layer {
+    fn default() -> Self {
+        Self::Packets(Family::default())
+    }
+}
+
+impl From<Family> for Layer {
+    fn from(family: Family) -> Self {
+        Self::Packets(family)
+    }
+}
+
+/// The content of one namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Space {
+    pub(crate) links: BTreeMap<String, Link>,
+    pub(crate) addresses: BTreeSet<(String, IpNet)>,
+    pub(crate) routes: BTreeSet<Route>,
+    pub(crate) ways_back: BTreeSet<WayBack>,
+    pub(crate) neighbours: BTreeMap<(String, IpAddr), MacAddress>,
+    /// VXLAN forwarding entries: link and MAC address to node.
+    pub(crate) forwarding: BTreeMap<(String, MacAddress), Ipv4Addr>,
+    /// Paths below /proc/sys, with slashes. Observed: only those that the plan asks for.
+    pub(crate) sysctls: BTreeMap<String, String>,
+    pub(crate) firewall: Option<Firewall>,
+    /// The same for IPv6.
+    pub(crate) firewall_ipv6: Option<Firewall>,
+    /// The same for frames on bridges.
+    pub(crate) guard: Option<Firewall>,
+    pub(crate) services: Services,
+    /// How the virtual services spread connections.
+    pub(crate) balances: BTreeMap<u32, Balance>,
+    /// `None`: not planned, or not looked at.
+    pub(crate) sealing: Option<Sealing>,
+}
+
+/// How packets between the nodes are sealed.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Sealing {
+    /// In a plan: what else is there goes. While the keys are not known, it stays.
+    pub(crate) complete: bool,
+    pub(crate) associations: BTreeMap<Way, Seal>,
+    /// By which association packets are sealed; those without one are kept in.
+    pub(crate) policies: BTreeMap<Course, Option<u32>>,
+}
+
+impl Sealing {
+    /// Whether what is there is as planned.
+    pub(crate) fn is_met_by(&self, there: &Self) -> bool {
+        let has_associations = self.associations.iter().all(|(way, seal)| there.has(*way, seal));
+        let has_policies = self.policies.iter().all(|(course, spi)| there.policies.get(course) == Some(spi));
+        let lengths = |sealing: &Self| (sealing.associations.len(), sealing.policies.len());
+        has_associations && has_policies && (!self.complete || lengths(self) == lengths(there))
+    }
+
+    /// Whether there is an association with this key. A kernel that is locked down shows zeros.
+    pub(crate) fn has(&self, way: Way, seal: &Seal) -> bool {
+        self.associations.get(&way).is_some_and(|there| there == seal || *there == Seal::default())
+    }
+}
+
+/// From one node to another, by the number that packets have (security parameter index).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Way {
+    pub(crate) from: Ipv4Addr,
+    pub(crate) to: Ipv4Addr,
+    pub(crate) spi: u32,
+}
+
+/// From one node to another, to a UDP port. Unspecified addresses and port 0 stand for any.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Course {
+    pub(crate) from: Ipv4Addr,
+    pub(crate) to: Ipv4Addr,
+    pub(crate) port: u16,
+}
+
+/// Our nftables table in a namespace. Equal if the fingerprints are.
+#[derive(Debug, Clone)]
+pub(crate) struct Firewall {
+    pub(crate) fingerprint: Fingerprint,
+    /// In a plan, always; observed, only where nobody can have changed what is known.
+    pub(crate) ruleset: Option<Arc<Ruleset>>,
+}
+
+impl Space {
+    /// Our table for a layer.
+    pub(crate) fn table(&self, layer: Layer) -> Option<&Firewall> {
+        match layer {
+            Layer::Packets(Family::Ipv4) => self.firewall.as_ref(),
+            Layer::Packets(Family::Ipv6) => self.firewall_ipv6.as_ref(),
+            Layer::Frames => self.guard.as_ref(),
+        }
+    }
+}
+
+impl Firewall {
+    pub(crate) fn new(ruleset: Ruleset) -> Self {
+        let fingerprint =
+            Fingerprint { digest: ruleset.digest(), rules: ruleset.rule_count(), elements: ruleset.elements_digest() };
+        Self { fingerprint, ruleset: Some(Arc::new(ruleset)) }
+    }
+}
+
+impl PartialEq for Firewall {
+    fn eq(&self, other: &Self) -> bool {
+        self.fingerprint == other.fingerprint
+    }
+}
+
+impl Eq for Firewall {}
+
+/// A link. What is `None` does not matter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Link {
+    pub(crate) kind: LinkKind,
+    pub(crate) mac: Option<MacAddress>,
+    /// In octets.
+    pub(crate) mtu: Option<u32>,
+    /// The bridge it is a port of.
+    pub(crate) master: Option<String>,
+    /// How it behaves as a bridge's port.
+    pub(crate) port: PortMode,
+    /// Its bridge keeps frames from it. Seen, never planned.
+    pub(crate) shut: bool,
+    pub(crate) up: bool,
+}
+
+impl Link {
+    pub(crate) fn new(kind: LinkKind) -> Self {
+        Self { kind, mac: None, mtu: None, master: None, port: PortMode::default(), shut: false, up: true }
+    }
+}
+
+/// How a bridge treats one of its ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct PortMode {
+    /// Exchanges no frames with the bridge's other isolated ports.
+    pub(crate) isolated: bool,
+    /// Frames may leave through the port they came in by.
+    pub(crate) hairpin: bool,
+}
+
+/// What a link is; this cannot be changed once it is made.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum LinkKind {
+    /// Every namespace has one, so it is neither added nor removed.
+    Loopback,
+    Bridge,
+    /// One end of a pair. The pair is made by the end that is `outer`.
+    Veth {
+        peer: Option<(Place, String)>,
+        outer: bool,
+    },
+    /// On a link of the host, from within another namespace.
+    Shared(Parent),
+    Vlan(Vlan),
+    /// Its packets leave through the host's namespace.
+    Vxlan {
+        vni: u32,
+        port: u16,
+        local: Ipv4Addr,
+        /// It is of an encrypted overlay, and sends no checksums of UDP: they cover the addresses, and who translates those cannot
+        /// correct a sealed one. A seal checks more anyway.
+        sealed: bool,
+    },
+    /// Seen, never planned.
+    Other,
+}
+
+/// A route.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Route {
+    pub(crate) destination: IpNet,
+    pub(crate) gateway: Option<IpAddr>,
+    pub(crate) link: String,
+}
+
+impl Route {
+    /// The default route.
+    pub(crate) fn default(gateway: impl Into<IpAddr>, link: &str) -> Self {
+        let gateway = gateway.into();
+        let destination = if gateway.is_ipv4() { Ipv4Net::default().into() } else { Ipv6Net::default().into() };
+        Self { destination, gateway: Some(gateway), link: link.to_owned() }
+    }
+}
+
+/// The way for answers to what came in over a balancer of the mesh: back over the same one, whoever asked.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WayBack {
+    pub(crate) link: String,
+    /// The balancer's address.
+    pub(crate) entry: IpAddr,
+}
+
+/// How much of a namespace is looked at.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// All of it: what is not planned there goes.
+    Whole,
+    /// These links and the addresses on them; and our table if `firewall`.
+    Links { names: BTreeSet<String>, firewall: bool },
+    /// A container's: these links, default routes over them, our table. Of addresses only those
+    /// planned or listed: the container may have given itself more.
+    Sandbox { names: BTreeSet<String>, addresses: BTreeSet<(String, IpNet)> },
+}
+
+/// What a plan is about: all that is looked at, and may be changed.
+pub(crate) type Scope = BTreeMap<Place, Reach>;
+
+/// Virtual services by firewall mark, with their backends and weights.
+pub(crate) type Services = BTreeMap<u32, BTreeMap<Ipv4Addr, u32>>;

@@ -1,0 +1,159 @@
+//! The names under which kernel objects of ours are found, all derived from ids.
+//!
+//! Used by plan and observe. Invariant: the same id gives the same name for ever, so that a killed
+//! command's leftovers are found again by name and nothing that another program made is touched.
+
+use std::hash::{Hash, Hasher};
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use crate::model::ids::{MacAddress, NetworkId, SandboxId};
+
+/// The Linux bridge of the default network.
+pub(crate) const DEFAULT_BRIDGE: &str = "skep0";
+/// The network, and Linux bridge, through which containers of overlays reach the world.
+pub const GATEWAY_BRIDGE: &str = "skep_gwbridge";
+/// Another name users know [`GATEWAY_BRIDGE`] by.
+pub(crate) const GATEWAY_BRIDGE_ALIAS: &str = "docker_gwbridge";
+/// The name under which the network is kept that a user calls `name`.
+pub fn of_network(name: &str) -> &str {
+    if name == GATEWAY_BRIDGE_ALIAS { GATEWAY_BRIDGE } else { name }
+}
+
+/// Namespace of the routing mesh.
+pub(crate) const INGRESS_SANDBOX: &str = "ingress_sbox";
+/// What every outer end of a veth pair starts with.
+pub(crate) const VETH_PREFIX: &str = "skv";
+/// What the name of an overlay's load-balancer namespace starts with.
+pub(crate) const BALANCER_PREFIX: &str = "lb_";
+/// What the name of an overlay's namespace starts with.
+pub(crate) const OVERLAY_PREFIX: &str = "1-";
+/// Bridge inside an overlay's namespace.
+pub(crate) const OVERLAY_BRIDGE: &str = "br0";
+/// VXLAN link inside an overlay's namespace.
+pub(crate) const OVERLAY_VXLAN: &str = "vxlan0";
+/// Where a container finds its DNS.
+pub(crate) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+/// The nftables table of every namespace.
+pub(crate) const TABLE: &str = "skep";
+
+/// File name, below RUN_ROOT/netns, of a container's namespace.
+pub(crate) fn sandbox_namespace(id: &SandboxId) -> String {
+    prefix(id.as_str(), 12)
+}
+
+/// File name of an overlay's namespace.
+pub(crate) fn overlay_namespace(id: &NetworkId) -> String {
+    format!("{OVERLAY_PREFIX}{}", prefix(id.as_str(), 10))
+}
+
+/// File name of an overlay's load-balancer namespace.
+pub(crate) fn balancer_namespace(id: &NetworkId) -> String {
+    format!("{BALANCER_PREFIX}{}", prefix(id.as_str(), 9))
+}
+
+/// The Linux bridge of a user-defined bridge network.
+pub(crate) fn bridge(id: &NetworkId) -> String {
+    format!("br-{}", prefix(id.as_str(), 12))
+}
+
+/// The end outside of the container of the veth pair that joins a sandbox to a network.
+pub(crate) fn veth(sandbox: &str, network: &str) -> String {
+    format!("{VETH_PREFIX}{:012x}", digest(&[sandbox, network]) & 0xffff_ffff_ffff)
+}
+
+/// The MAC address every endpoint has: 02:42 and the address's four octets.
+pub fn mac_of(address: Ipv4Addr) -> MacAddress {
+    let [a, b, c, d] = address.octets();
+    MacAddress([0x02, 0x42, a, b, c, d])
+}
+
+/// The MAC address of who has IPv6 alone: 02:42, and what follows from the address.
+pub(crate) fn mac_of_ipv6(address: Ipv6Addr) -> MacAddress {
+    let [.., a, b, c, d] = digest(&[&address.to_string()]).to_be_bytes();
+    MacAddress([0x02, 0x42, a, b, c, d])
+}
+
+/// FNV-1a: a stable, unkeyed digest for names and change detection.
+#[derive(Debug)]
+pub(crate) struct Digest(u64);
+
+impl Default for Digest {
+    fn default() -> Self {
+        Self(0xcbf2_9ce4_8422_2325)
+    }
+}
+
+impl Digest {
+    /// That of a value, mixed as SplitMix64 does: by themselves, values in a row have digests in a row.
+    pub(crate) fn mixed(value: &impl Hash) -> u64 {
+        let mut digest = Self::default();
+        value.hash(&mut digest);
+        let mixed = (digest.0 ^ (digest.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+}
+
+impl Hasher for Digest {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, octets: &[u8]) {
+        for octet in octets {
+            self.0 = (self.0 ^ u64::from(*octet)).wrapping_mul(0x0000_0100_0000_01b3);
+        }
+    }
+}
+
+/// The digest of length-delimited parts.
+pub(crate) fn digest(parts: &[&str]) -> u64 {
+    let mut digest = Digest::default();
+    for part in parts {
+        digest.write(part.as_bytes());
+        digest.write(&[0xff]);
+    }
+    digest.finish()
+}
+
+fn prefix(id: &str, length: usize) -> String {
+    id.chars().take(length).collect()
+}
+
+pub(crate) const MTU: &str = "com.docker.network.driver.mtu";
+
+pub(crate) const LINK_NAME_MAX: usize = 15;
+
+/// Whether a link may have that name. With a % in it, the kernel would choose another.
+pub(crate) fn is_link_name(name: &str, longest: usize) -> bool {
+    let is_fit = |octet: u8| octet.is_ascii_graphic() && !matches!(octet, b'/' | b':' | b'%');
+    (1..=longest).contains(&name.len()) && name.bytes().all(is_fit) && !matches!(name, "." | "..")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_names_fit_the_kernel() {
+        let id = NetworkId::new("f".repeat(64)).unwrap();
+        assert!(veth("sandbox", "network").len() <= 15);
+        assert_eq!(bridge(&id).len(), 15);
+        assert_eq!(overlay_namespace(&id), "1-ffffffffff");
+        assert_eq!(balancer_namespace(&id), "lb_fffffffff");
+    }
+
+    #[test]
+    fn digest_separates_parts() {
+        assert_ne!(digest(&["ab", "c"]), digest(&["a", "bc"]));
+        assert_ne!(veth("a", "b"), veth("a", "c"));
+    }
+
+    #[test]
+    fn mac_is_derived_from_the_address() {
+        assert_eq!(mac_of(Ipv4Addr::new(10, 10, 0, 7)).to_string(), "02:42:0a:0a:00:07");
+        let [one, two] = ["fd00::1:0:2", "fd00::2:0:2"].map(|address| mac_of_ipv6(address.parse().unwrap()));
+        assert!(one != two && one.to_string().starts_with("02:42:"));
+    }
+}

@@ -1,0 +1,159 @@
+//! The stored definition of a network of this host.
+
+use crate::model::ids::{MacAddress, NetworkId};
+use crate::model::ipv6::Ipv6Pool;
+use crate::model::macvlan::{Parent, Vlan};
+use crate::model::names;
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+/// How a local network works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NetworkDriver {
+    /// A Linux bridge with NAT.
+    #[default]
+    Bridge,
+    /// On a link of the host, each with a MAC address.
+    Macvlan,
+    /// On a link of the host, with its MAC address.
+    Ipvlan,
+    /// The host's own network: no sandbox is made.
+    Host,
+    /// A loopback and nothing else.
+    Null,
+}
+
+impl NetworkDriver {
+    /// As docker calls it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Bridge => "bridge",
+            Self::Macvlan => "macvlan",
+            Self::Ipvlan => "ipvlan",
+            Self::Host => "host",
+            Self::Null => "null",
+        }
+    }
+
+    /// Whether containers join it with addresses of their own.
+    #[must_use]
+    pub fn is_joined(self) -> bool {
+        matches!(self, Self::Bridge | Self::Macvlan | Self::Ipvlan)
+    }
+}
+
+/// A network of this machine, as stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkDefinition {
+    /// Version of this format: 1.
+    pub version: u32,
+    /// Its id: 64 hexadecimal digits.
+    pub id: NetworkId,
+    /// Its name.
+    pub name: String,
+    /// How it works.
+    pub driver: NetworkDriver,
+    /// When it was made, in seconds since 1970.
+    pub created_seconds: u64,
+    /// Its subnet; networks that containers join have one, unless they have IPv6 alone.
+    #[serde(default)]
+    pub subnet: Option<Ipv4Net>,
+    /// The bridge's own address in the subnet.
+    #[serde(default)]
+    pub gateway: Option<Ipv4Addr>,
+    /// Part of the subnet from which addresses are taken.
+    #[serde(default)]
+    pub ip_range: Option<Ipv4Net>,
+    /// Addresses of others in the subnet, by what they are called: no container is given them.
+    #[serde(default)]
+    pub reserved: BTreeMap<String, Ipv4Addr>,
+    /// Its IPv6 addresses, where it has any.
+    #[serde(default)]
+    pub ipv6: Option<Ipv6Pool>,
+    /// It has no IPv4 addresses.
+    #[serde(default)]
+    pub ipv6_only: bool,
+    /// Name of the Linux bridge.
+    #[serde(default)]
+    pub bridge: Option<String>,
+    /// The link that its containers are on, where there is no bridge.
+    #[serde(default)]
+    pub parent: Option<Parent>,
+    /// What that link is, where it is there for such networks only.
+    #[serde(default)]
+    pub vlan: Option<Vlan>,
+    /// No container joins it: others are made from it.
+    #[serde(default)]
+    pub config_only: bool,
+    /// The network whose settings it has.
+    #[serde(default)]
+    pub config_from: Option<String>,
+    /// It is here for the swarm, whose network has the same id.
+    #[serde(default)]
+    pub is_swarms: bool,
+    /// No way out, and none in.
+    #[serde(default)]
+    pub internal: bool,
+    /// Its maker has called it attachable, as every network of a machine is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub attachable: bool,
+    /// Whether its containers reach each other.
+    #[serde(default = "yes")]
+    pub icc: bool,
+    /// Whether its containers appear as the host outside.
+    #[serde(default = "yes")]
+    pub masquerade: bool,
+    /// Link MTU in octets; `None` for 1500.
+    #[serde(default)]
+    pub mtu: Option<u32>,
+    /// Labels.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// Driver options as given.
+    #[serde(default)]
+    pub options: BTreeMap<String, String>,
+}
+
+pub(crate) fn yes() -> bool {
+    true
+}
+
+impl NetworkDefinition {
+    /// Whether it is one of `bridge`, `host` and `none`.
+    pub fn is_predefined(&self) -> bool {
+        is_predefined(&self.name)
+    }
+
+    /// Whether this is its name or its whole id; the beginning of an id may be the name of another.
+    #[must_use]
+    pub fn is_called(&self, name: &str) -> bool {
+        self.name == names::of_network(name) || self.id.as_str() == name
+    }
+
+    /// Whether containers find each other by name on it: on all bridges but the default one.
+    pub fn has_names(&self) -> bool {
+        self.driver.is_joined() && !self.is_predefined() && self.name != names::GATEWAY_BRIDGE
+    }
+
+    /// Whether its containers are behind this machine, on a bridge.
+    pub(crate) fn is_bridged(&self) -> bool {
+        self.driver == NetworkDriver::Bridge && (self.subnet.is_some() || self.ipv6_only)
+    }
+
+    /// The MAC address of its bridge.
+    pub(crate) fn bridge_mac(&self) -> Option<MacAddress> {
+        let ipv6 = || self.ipv6.as_ref()?.gateway.map(names::mac_of_ipv6);
+        self.gateway.map(names::mac_of).or_else(ipv6)
+    }
+}
+
+pub(crate) fn is_predefined(name: &str) -> bool {
+    PREDEFINED.iter().any(|(predefined, _)| *predefined == name)
+}
+
+pub(crate) const PREDEFINED: [(&str, NetworkDriver); 3] =
+    [("bridge", NetworkDriver::Bridge), ("host", NetworkDriver::Host), ("none", NetworkDriver::Null)];

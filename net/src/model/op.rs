@@ -1,0 +1,232 @@
+//! One step of the difference between the kernel and a plan.
+
+use crate::model::ids::MacAddress;
+use crate::model::intent::Balance;
+use crate::model::ruleset::Ruleset;
+use crate::model::{Layer, Link, Place, Route, Sealing, WayBack};
+use ipnet::{IpNet, Ipv4Net};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+/// One step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Op {
+    AddNamespace {
+        name: String,
+    },
+    RemoveNamespace {
+        name: String,
+    },
+    RemoveService {
+        place: Place,
+        mark: u32,
+    },
+    RemoveBackend {
+        place: Place,
+        mark: u32,
+        backend: Ipv4Addr,
+    },
+    RemoveNeighbour {
+        place: Place,
+        link: String,
+        address: IpAddr,
+        mac: MacAddress,
+    },
+    RemoveForwarding {
+        place: Place,
+        link: String,
+        mac: MacAddress,
+        node: Ipv4Addr,
+    },
+    RemoveRoute {
+        place: Place,
+        route: Route,
+    },
+    RemoveWayBack {
+        place: Place,
+        way: WayBack,
+    },
+    RemoveAddress {
+        place: Place,
+        link: String,
+        address: IpNet,
+    },
+    RemoveLink {
+        place: Place,
+        link: String,
+    },
+    RemoveFirewall {
+        place: Place,
+        layer: Layer,
+    },
+    /// Makes a link, down; a pair of veths by its outer end.
+    AddLink {
+        place: Place,
+        name: String,
+        link: Link,
+        inner_mac: Option<MacAddress>,
+    },
+    /// Sets everything of a link that can be set, but for up.
+    ChangeLink {
+        place: Place,
+        name: String,
+        link: Link,
+    },
+    AddAddress {
+        place: Place,
+        link: String,
+        address: IpNet,
+    },
+    SetNeighbour {
+        place: Place,
+        link: String,
+        address: IpAddr,
+        mac: MacAddress,
+    },
+    SetForwarding {
+        place: Place,
+        link: String,
+        mac: MacAddress,
+        node: Ipv4Addr,
+    },
+    /// Settings by name. They are one step, as each that is set in another namespace takes a thread.
+    SetSysctls {
+        place: Place,
+        values: BTreeMap<String, String>,
+    },
+    SetFirewall {
+        place: Place,
+        ruleset: Arc<Ruleset>,
+        /// What is there, if that is known: then only what differs is changed.
+        before: Option<Arc<Ruleset>>,
+    },
+    /// Changes a part of a table, of whose other chains and elements nothing is said.
+    AmendFirewall {
+        place: Place,
+        before: Arc<Ruleset>,
+        ruleset: Arc<Ruleset>,
+        /// Of the whole table as it is; `None`: the kernel is asked.
+        digest: Option<u64>,
+    },
+    SetSealing {
+        place: Place,
+        sealing: Sealing,
+        /// What is there: only what differs is changed.
+        before: Sealing,
+    },
+    SetBalance {
+        place: Place,
+        mark: u32,
+        balance: Balance,
+    },
+    AddService {
+        place: Place,
+        mark: u32,
+    },
+    SetBackend {
+        place: Place,
+        mark: u32,
+        backend: Ipv4Addr,
+        weight: u32,
+    },
+    RaiseLink {
+        place: Place,
+        link: String,
+        up: bool,
+    },
+    AddRoute {
+        place: Place,
+        route: Route,
+    },
+    /// The route that the kernel has made for an address, and somebody has removed.
+    RestoreSubnet {
+        place: Place,
+        link: String,
+        address: Ipv4Net,
+    },
+    AddWayBack {
+        place: Place,
+        way: WayBack,
+    },
+    /// A port from which somebody has its bridge keep frames.
+    OpenPort {
+        place: Place,
+        link: String,
+    },
+    /// An entry by which somebody has a bridge lead a MAC address to this link, wherever it is.
+    Unpin {
+        place: Place,
+        link: String,
+        is_bridge: bool,
+        mac: MacAddress,
+    },
+}
+
+impl Op {
+    /// The namespace that is changed.
+    pub(crate) fn place(&self) -> Place {
+        match self {
+            Self::AddNamespace { name } | Self::RemoveNamespace { name } => Place::Named(name.clone()),
+            Self::RemoveService { place, .. }
+            | Self::RemoveBackend { place, .. }
+            | Self::RemoveNeighbour { place, .. }
+            | Self::RemoveForwarding { place, .. }
+            | Self::RemoveRoute { place, .. }
+            | Self::RemoveAddress { place, .. }
+            | Self::RemoveLink { place, .. }
+            | Self::RemoveFirewall { place, .. }
+            | Self::AddLink { place, .. }
+            | Self::ChangeLink { place, .. }
+            | Self::AddAddress { place, .. }
+            | Self::SetNeighbour { place, .. }
+            | Self::SetForwarding { place, .. }
+            | Self::SetSysctls { place, .. }
+            | Self::SetFirewall { place, .. }
+            | Self::AmendFirewall { place, .. }
+            | Self::SetSealing { place, .. }
+            | Self::AddService { place, .. }
+            | Self::SetBalance { place, .. }
+            | Self::SetBackend { place, .. }
+            | Self::RaiseLink { place, .. }
+            | Self::AddRoute { place, .. }
+            | Self::RestoreSubnet { place, .. }
+            | Self::OpenPort { place, .. }
+            | Self::Unpin { place, .. }
+            | Self::RemoveWayBack { place, .. }
+            | Self::AddWayBack { place, .. } => place.clone(),
+        }
+    }
+
+    /// The link that is changed, or on which something is.
+    pub(crate) fn link(&self) -> Option<&str> {
+        match self {
+            Self::RemoveNeighbour { link, .. }
+            | Self::RemoveForwarding { link, .. }
+            | Self::RemoveAddress { link, .. }
+            | Self::RemoveLink { link, .. }
+            | Self::AddAddress { link, .. }
+            | Self::RestoreSubnet { link, .. }
+            | Self::OpenPort { link, .. }
+            | Self::Unpin { link, .. }
+            | Self::SetNeighbour { link, .. }
+            | Self::SetForwarding { link, .. }
+            | Self::RaiseLink { link, .. } => Some(link),
+            Self::AddLink { name, .. } | Self::ChangeLink { name, .. } => Some(name),
+            Self::RemoveRoute { route, .. } | Self::AddRoute { route, .. } => Some(&route.link),
+            Self::RemoveWayBack { way, .. } | Self::AddWayBack { way, .. } => Some(&way.link),
+            Self::AddNamespace { .. }
+            | Self::RemoveNamespace { .. }
+            | Self::RemoveService { .. }
+            | Self::RemoveBackend { .. }
+            | Self::RemoveFirewall { .. }
+            | Self::SetSysctls { .. }
+            | Self::SetFirewall { .. }
+            | Self::AmendFirewall { .. }
+            | Self::SetSealing { .. }
+            | Self::AddService { .. }
+            | Self::SetBalance { .. }
+            | Self::SetBackend { .. } => None,
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! What this crate's calls answer: connected sandboxes, and what was done and found.
+//!
+//! Made by `net`, `node`, `resolve` and `inspect`; those that are stored are read back by the same types. Nothing here
+//! does anything.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
+
+use ipnet::{Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Serialize};
+use skep_common::PortProtocol;
+
+use crate::error::Error;
+use crate::model::ids::{MacAddress, NetworkId, SandboxId};
+use crate::model::intent::{DnsPorts, PortMapping};
+use crate::model::macvlan::Parent;
+use crate::model::network::{NetworkDefinition, NetworkDriver};
+
+/// What a node has around its containers' networks, for the managers to go by.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Surroundings {
+    /// Octets of a packet on the link over which overlays come here; `None` where it is not this machine's.
+    pub underlay_mtu: Option<u32>,
+    /// The networks that it reaches, but for the default route and its containers', in order.
+    pub routes: Vec<Ipv4Net>,
+}
+
+/// A connected sandbox: what a container got.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sandbox {
+    /// The container's id.
+    pub id: SandboxId,
+    /// The container's name.
+    pub name: String,
+    /// File of its network namespace.
+    pub namespace: PathBuf,
+    /// Its legs, eth0 first.
+    pub endpoints: Vec<Endpoint>,
+    /// Its published ports, with the host ports chosen.
+    pub ports: Vec<BoundPort>,
+    /// Where its DNS is answered, if it is.
+    pub dns: Option<DnsPorts>,
+}
+
+/// A leg of a connected sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// The network.
+    pub network: NetworkId,
+    /// The network's name.
+    pub network_name: String,
+    /// Whether the network is an overlay.
+    pub overlay: bool,
+    /// Interface in the container: eth0, eth1, …
+    pub interface: String,
+    /// Its address, with the subnet's prefix length; unspecified where it has IPv6 alone ([`Endpoint::ipv4`]).
+    pub address: Ipv4Net,
+    /// The network's gateway.
+    pub gateway: Option<Ipv4Addr>,
+    /// Whether the IPv4 default route is over this leg.
+    pub default_route: bool,
+    /// Its IPv6 side, where the network has one.
+    #[serde(default)]
+    pub ipv6: Option<Ipv6Leg>,
+    /// Its MAC address.
+    pub mac: MacAddress,
+    /// Link MTU in octets.
+    pub mtu: u32,
+    /// The link of this machine that it is on, where it is on no bridge.
+    #[serde(default)]
+    pub parent: Option<Parent>,
+    /// Names it is found by.
+    pub aliases: Vec<String>,
+}
+
+/// The IPv6 side of a leg.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ipv6Leg {
+    /// Its address, with the subnet's prefix length.
+    pub address: Ipv6Net,
+    /// The network's gateway.
+    pub gateway: Option<Ipv6Addr>,
+    /// Whether the IPv6 default route is over this leg.
+    pub default_route: bool,
+}
+
+impl Endpoint {
+    /// How its network works, where that is one of this machine.
+    #[must_use]
+    pub fn driver(&self) -> NetworkDriver {
+        self.parent.as_ref().map_or(NetworkDriver::Bridge, |parent| parent.sharing.driver())
+    }
+
+    /// Its IPv4 address, with the subnet's prefix length, if it has one.
+    #[must_use]
+    pub fn ipv4(&self) -> Option<Ipv4Net> {
+        Some(self.address).filter(|address| !address.addr().is_unspecified())
+    }
+
+    /// Its addresses, without the lengths of their prefixes.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        let ipv6 = self.ipv6.as_ref().map(|ipv6| ipv6.address.addr().into());
+        self.ipv4().map(|ipv4| IpAddr::from(ipv4.addr())).into_iter().chain(ipv6)
+    }
+
+    /// Whether a default route is over this leg.
+    #[must_use]
+    pub fn leads_out(&self) -> bool {
+        self.default_route || self.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route)
+    }
+
+    /// Whether it is on a bridge of the host, which leads to it.
+    pub(crate) fn is_bridged(&self) -> bool {
+        !self.overlay && self.parent.is_none()
+    }
+}
+
+/// A published port, with the host port that was chosen.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BoundPort {
+    /// Address published on; 0.0.0.0 for all of IPv4, :: for all of IPv6.
+    pub host_ip: IpAddr,
+    /// Port on the host.
+    pub host_port: u16,
+    /// Port in the container.
+    pub container_port: u16,
+    /// Protocol.
+    pub protocol: PortProtocol,
+}
+
+impl BoundPort {
+    /// Whether whoever asked for these ports has named 0.0.0.0 for it: then no client is passed on to it that comes over IPv6.
+    #[must_use]
+    pub fn is_for_ipv4_alone(&self, asked: &[PortMapping]) -> bool {
+        self.host_ip.is_ipv4()
+            && asked.iter().any(|port| {
+                (port.host_ip, port.container_port, port.protocol)
+                    == (Some(self.host_ip), self.container_port, self.protocol)
+                    && port.host_port.is_none_or(|number| number == self.host_port)
+            })
+    }
+}
+
+/// Which load balancer is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Backend {
+    /// The kernel's IP virtual server.
+    Ipvs,
+    /// nftables' numbered maps.
+    Nftables,
+}
+
+/// What [`Net::apply_node`](crate::Net::apply_node) did.
+#[derive(Debug, Default)]
+#[must_use = "what could not be made is told here only"]
+pub struct NodeReport {
+    /// Kernel operations carried out; 0 when everything was as it should be.
+    pub operations: usize,
+    /// Netlink messages sent, those that only looked among them.
+    pub messages: usize,
+    /// Ports of the routing mesh that lead to a container of this node instead.
+    pub displaced: Vec<DisplacedPort>,
+    /// What could not be made. All else was; applying again tries these again.
+    pub failures: Vec<NodeFailure>,
+    /// Why services and endpoints are not on their overlays as they are wanted. All others there are.
+    pub left_out: Vec<(NetworkId, Error)>,
+}
+
+/// A part of the node's data plane that could not be made.
+#[derive(Debug)]
+pub struct NodeFailure {
+    /// The overlay; `None` for what belongs to the host, or to a container.
+    pub network: Option<NetworkId>,
+    /// Why.
+    pub error: Error,
+}
+
+/// A port of the routing mesh that a container had first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DisplacedPort {
+    /// The port on this node.
+    pub port: u16,
+    /// Its protocol.
+    pub protocol: PortProtocol,
+    /// The service's name.
+    pub service: String,
+    /// The container's name.
+    pub container: String,
+}
+
+/// A network and who is on it, here.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct NetworkView {
+    /// The network.
+    pub id: NetworkId,
+    /// Its name.
+    pub name: String,
+    /// Its definition, for a local network.
+    pub definition: Option<NetworkDefinition>,
+    /// Whether it is the network of the routing mesh.
+    pub ingress: bool,
+    /// Its legs on this machine.
+    pub endpoints: Vec<EndpointView>,
+}
+
+/// A leg in a [`NetworkView`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct EndpointView {
+    /// Container id, `ingress-sbox`, or `lb-NETWORK`.
+    pub sandbox: String,
+    /// The container's name; `ingress-endpoint` or `NETWORK-endpoint` for load balancers.
+    pub name: String,
+    /// Its MAC address.
+    pub mac: MacAddress,
+    /// Its IPv4 address, with the subnet's prefix length, if it has one.
+    pub address: Option<Ipv4Net>,
+    /// Its IPv6 address, if it has one.
+    pub ipv6_address: Option<Ipv6Net>,
+}
+
+/// Something about this machine that stands in the way of traffic.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Finding {
+    /// What is wrong.
+    pub problem: String,
+    /// What to do about it.
+    pub remedy: String,
+    /// It is no longer so.
+    pub repaired: bool,
+    /// The address of the node that does not answer, where that is what is wrong.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub silent_node: Option<Ipv4Addr>,
+}
+
+impl Finding {
+    /// Something that is wrong, and what to do about it.
+    pub fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { problem: problem.into(), remedy: remedy.into(), ..Self::default() }
+    }
+}

@@ -1,0 +1,670 @@
+//! An nftables table as a value: chains, maps, rules, expressions.
+//!
+//! Made by plan, compared by diff through its digest, encoded by `encode`. There is one for each family: kernels below
+//! 5.2 do no NAT in `inet` tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hash;
+use std::net::{IpAddr, Ipv6Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+use skep_common::PortProtocol;
+
+use crate::model::{Family, Layer};
+use crate::model::{ipv6, names};
+
+/// A whole table.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Hash)]
+pub(crate) struct Ruleset {
+    pub(crate) layer: Layer,
+    pub(crate) maps: Vec<Map>,
+    /// Chains without a hook come before those that jump to them.
+    pub(crate) chains: Vec<Chain>,
+}
+
+/// A chain.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Chain {
+    pub(crate) name: String,
+    pub(crate) base: Option<Base>,
+    pub(crate) rules: Vec<Rule>,
+}
+
+/// Where a base chain hangs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Base {
+    /// "filter", "nat" or "route".
+    pub(crate) kind: &'static str,
+    pub(crate) hook: Hook,
+    pub(crate) priority: i32,
+}
+
+/// Netfilter's hooks, by number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Hook {
+    Prerouting = 0,
+    Input = 1,
+    Forward = 2,
+    Output = 3,
+    Postrouting = 4,
+}
+
+/// A rule: matches, then statements.
+pub(crate) type Rule = Vec<Expression>;
+
+/// What an element of a map is looked up by, part by part.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Key {
+    Address,
+    Ipv6Address,
+    Protocol,
+    Port,
+    /// A number in the host's octet order.
+    Number,
+    Mark,
+    Link,
+    Mac,
+}
+
+/// What a map holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Data {
+    /// Nothing: a set.
+    None,
+    Address,
+    Ipv6Address,
+    AddressAndPort,
+    /// Too long for older kernels: see [`Ruleset::with_ports_apart`].
+    Ipv6AddressAndPort,
+    Mark,
+    Verdict,
+    Port,
+}
+
+/// A named set or map.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Map {
+    pub(crate) name: String,
+    pub(crate) key: Vec<Key>,
+    pub(crate) data: Data,
+    pub(crate) elements: Vec<(Vec<u8>, Value)>,
+}
+
+/// The value of an element.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Value {
+    None,
+    Octets(Vec<u8>),
+    Verdict(Verdict),
+}
+
+/// How a packet goes on.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Verdict {
+    Accept,
+    Drop,
+    Goto(String),
+    /// There, and back where that ends without a verdict.
+    Jump(String),
+}
+
+/// How long a connection without traffic is known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct TimeOut {
+    pub(crate) protocol: PortProtocol,
+    pub(crate) seconds: u32,
+}
+
+impl TimeOut {
+    /// What the table's object for it is called.
+    pub(crate) fn name(self) -> String {
+        format!("idle-{}-{}", self.protocol, self.seconds)
+    }
+}
+
+/// One expression of a rule. Registers are 32-bit words, numbered from 0.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Expression {
+    /// Loads packet metadata.
+    Meta { key: u32, word: u32 },
+    /// Sets the packet's mark.
+    SetMark { word: u32 },
+    /// Sets the connection's mark.
+    SetConnectionMark { word: u32 },
+    /// Keeps connections apart that are the same by their addresses and ports; before they are tracked.
+    SetZone { word: u32 },
+    /// Sets how long the connection may be idle, if it is of that protocol; where it begins.
+    SetTimeOut(TimeOut),
+    /// Loads a conntrack key.
+    Conntrack { key: u32, word: u32 },
+    /// Loads the type of the packet's destination address (local, unicast, …).
+    DestinationType { word: u32 },
+    /// Loads octets of the link's (0), network (1) or transport (2) header.
+    Payload { base: u32, offset: u32, length: u32, word: u32 },
+    /// Ends the rule unless word 0 on equals (or differs from) this.
+    Compare { equal: bool, value: Vec<u8> },
+    /// Masks word 0 on.
+    Mask { mask: Vec<u8> },
+    /// Loads a constant.
+    Immediate { word: u32, value: Vec<u8> },
+    /// Counts up modulo, from an offset.
+    NumberGenerator { modulus: u32, offset: u32 },
+    /// Replaces word 0 by the hash (Jenkins, the same on every machine) of so many words, modulo, and plus an offset.
+    Hash { words: u32, modulus: u32, offset: u32 },
+    /// Ends the rule unless word 0 on is in the set.
+    InSet { set: String },
+    /// Ends the rule if it is.
+    NotInSet { set: String },
+    /// Replaces word 0 on by the map's value, or ends the rule.
+    InMap { map: String },
+    /// Takes the map's verdict, if there is one.
+    VerdictMap { map: String },
+    /// Destination NAT to the address in word 0 on, and the port in [`port_word`] if `port`.
+    Dnat { family: Family, port: bool },
+    /// Source NAT to the address in word 0 on.
+    Snat { family: Family },
+    /// Source NAT to the outgoing link's address.
+    Masquerade,
+    /// Ends the rule with a verdict.
+    Verdict(Verdict),
+    /// Loads the map's value for word 0 on as the port that goes with an IPv6 address, or ends the rule.
+    PortInMap { map: String },
+    /// Loads something about the packet's route.
+    Route { key: u32, word: u32 },
+    /// Writes word 0 over the port at this offset of TCP's or UDP's header, and mends the checksum.
+    SetPort { offset: u32 },
+}
+
+/// `NFT_META_MARK` and its kin, linux/netfilter/nf_tables.h.
+const META_MARK: u32 = 3;
+const META_IIFNAME: u32 = 6;
+const META_OIFNAME: u32 = 7;
+const META_L4PROTO: u32 = 16;
+const META_SECPATH: u32 = 25;
+const RT_XFRM: u32 = 4;
+const CT_STATE: u32 = 0;
+const CT_STATUS: u32 = 2;
+const CT_MARK: u32 = 3;
+pub(crate) const LINK_HEADER: u32 = 0;
+/// Behind the receiver's address, and the two octets that all of ours begin with.
+const SENDER_OFFSET: u32 = 8;
+pub(crate) const NETWORK_HEADER: u32 = 1;
+pub(crate) const TRANSPORT_HEADER: u32 = 2;
+const SOURCE_OFFSET: u32 = 12;
+const DESTINATION_OFFSET: u32 = 16;
+const IPV6_SOURCE_OFFSET: u32 = 8;
+const IPV6_DESTINATION_OFFSET: u32 = 24;
+const STATE_INVALID: u32 = 1;
+const STATE_ESTABLISHED: u32 = 2;
+const STATE_RELATED: u32 = 4;
+const STATUS_DNAT: u32 = 0x20;
+const ADDRESS_LOCAL: u32 = 2;
+const ICMP: u8 = 1;
+pub(crate) const ICMPV6: u8 = 58;
+
+impl Expression {
+    /// The set or map in which something is looked up.
+    pub(crate) fn looked_up(&self) -> Option<&str> {
+        match self {
+            Self::InSet { set: name }
+            | Self::NotInSet { set: name }
+            | Self::InMap { map: name }
+            | Self::PortInMap { map: name }
+            | Self::VerdictMap { map: name } => Some(name),
+            _ => None,
+        }
+    }
+
+    fn time_out(&self) -> Option<TimeOut> {
+        if let Self::SetTimeOut(time_out) = self { Some(*time_out) } else { None }
+    }
+}
+
+impl Chain {
+    /// A chain on a hook.
+    pub(crate) fn base(name: &str, kind: &'static str, hook: Hook, priority: i32, rules: Vec<Rule>) -> Self {
+        Self { name: name.to_owned(), base: Some(Base { kind, hook, priority }), rules }
+    }
+
+    /// A chain that others jump to.
+    pub(crate) fn plain(name: String, rules: Vec<Rule>) -> Self {
+        Self { name, base: None, rules }
+    }
+}
+
+impl Map {
+    pub(crate) fn new(name: impl Into<String>, key: &[Key], data: Data) -> Self {
+        Self { name: name.into(), key: key.to_vec(), data, elements: Vec::new() }
+    }
+
+    /// Whether it belongs to a single rule: its name, ours alone, begins with two underscores.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.name.starts_with("__")
+    }
+
+    /// Leaves it the addresses of its values, and returns a map of their ports.
+    fn take_ports(&mut self) -> Self {
+        let mut ports = Self::new(format!("{}-to", self.name), &self.key, Data::Port);
+        self.data = Data::Ipv6Address;
+        for (key, value) in &mut self.elements {
+            if let Value::Octets(octets) = value {
+                let port = octets.drain(size_of::<Ipv6Addr>()..).take(size_of::<u16>()).collect();
+                ports.elements.push((key.clone(), Value::Octets(port)));
+            }
+        }
+        ports
+    }
+}
+
+impl Ruleset {
+    /// A digest of everything in it but what its named maps hold, which is kept in the kernel as the name of an empty chain. It
+    /// is a sum over chains and maps: who changes some need not know the others.
+    pub(crate) fn digest(&self) -> u64 {
+        let of_map = |map: &Map| summand(&(&map.name, &map.key, map.data, map.is_anonymous().then_some(&map.elements)));
+        let parts = self.chains.iter().map(summand).chain(self.maps.iter().map(of_map));
+        parts.fold(summand(&self.layer), u64::wrapping_add)
+    }
+
+    /// What becomes of the digest `whole` when this takes the place of `before` in that table.
+    pub(crate) fn digest_within(&self, whole: u64, before: &Self) -> u64 {
+        whole.wrapping_sub(before.digest()).wrapping_add(self.digest())
+    }
+
+    /// Whether the two differ only in elements, and in chains that those lead to.
+    pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
+        fn frame(of: &Ruleset) -> impl PartialEq {
+            let hooked: Vec<&Chain> = of.chains.iter().filter(|chain| chain.base.is_some()).collect();
+            let named = of.maps.iter().filter(|map| !map.is_anonymous());
+            (hooked, named.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(), of.time_outs())
+        }
+        frame(self) == frame(other)
+    }
+
+    /// A digest of what its named maps hold, whatever the order.
+    pub(crate) fn elements_digest(&self) -> u64 {
+        let named = self.maps.iter().filter(|map| !map.is_anonymous());
+        let elements = named.flat_map(|map| map.elements.iter().map(move |(key, value)| (map, key, value)));
+        elements.fold(0, |sum, (map, key, value)| sum.wrapping_add(element_digest(&map.name, key, &value.octets())))
+    }
+
+    /// The time-outs that its rules set.
+    pub(crate) fn time_outs(&self) -> BTreeSet<TimeOut> {
+        let rules = self.chains.iter().flat_map(|chain| &chain.rules);
+        rules.flatten().filter_map(Expression::time_out).collect()
+    }
+
+    /// The same for a kernel that knows none.
+    pub(crate) fn without_time_outs(&self) -> Self {
+        let mut other = self.clone();
+        for chain in &mut other.chains {
+            chain.rules.retain(|rule| !rule.iter().any(|expression| expression.time_out().is_some()));
+        }
+        other
+    }
+
+    /// The same with two maps for each one of IPv6 addresses and ports. The kernels of RHEL 8 take no value of more than 16 octets
+    /// (`nft_add_set_elem` in net/netfilter/nf_tables_api.c).
+    pub(crate) fn with_ports_apart(mut self) -> Self {
+        let long = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
+        let ports: BTreeMap<String, Map> = long.map(|map| (map.name.clone(), map.take_ports())).collect();
+        let look_up_both = |expression: Expression| {
+            let ports = expression.looked_up().and_then(|name| ports.get(name));
+            ports.map(|ports| Expression::PortInMap { map: ports.name.clone() }).into_iter().chain([expression])
+        };
+        for rule in self.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
+            *rule = rule.drain(..).flat_map(look_up_both).collect();
+        }
+        self.maps.extend(ports.into_values());
+        self
+    }
+
+    /// How many rules it has.
+    pub(crate) fn rule_count(&self) -> usize {
+        self.chains.iter().map(|chain| chain.rules.len()).sum()
+    }
+}
+
+/// A digest of one element of a map.
+pub(crate) fn element_digest(map: &str, key: &[u8], value: &[u8]) -> u64 {
+    summand(&(map, key, value))
+}
+
+/// A digest that is added to others: no change of one makes up for that of another.
+fn summand(of: &impl Hash) -> u64 {
+    names::Digest::mixed(of)
+}
+
+impl Value {
+    /// As the kernel has it: octets, or a verdict's number and chain.
+    fn octets(&self) -> Vec<u8> {
+        match self {
+            Self::None => Vec::new(),
+            Self::Octets(octets) => octets.clone(),
+            Self::Verdict(verdict) => {
+                let (code, chain) = verdict.parts();
+                [&code.to_be_bytes(), chain.as_bytes()].concat()
+            }
+        }
+    }
+}
+
+impl Verdict {
+    /// The kernel's number for it (`NF_DROP` and its kin), and the chain that it leads to.
+    pub(crate) fn parts(&self) -> (i32, &str) {
+        match self {
+            Self::Drop => (0, ""),
+            Self::Accept => (1, ""),
+            Self::Jump(chain) => (-3, chain),
+            Self::Goto(chain) => (-4, chain),
+        }
+    }
+}
+
+/// The octets of one part of a key, padded as the kernel's registers are.
+pub(crate) fn word_of(value: &[u8]) -> Vec<u8> {
+    let mut octets = value.to_vec();
+    octets.resize(value.len().next_multiple_of(4), 0);
+    octets
+}
+
+/// The key `protocol . port`.
+pub(crate) fn port_key(protocol: PortProtocol, port: u16) -> Vec<u8> {
+    [word_of(&[protocol.number()]), word_of(&port.to_be_bytes())].concat()
+}
+
+/// How many words an address has.
+pub(crate) fn words(family: Family) -> u32 {
+    match family {
+        Family::Ipv4 => 1,
+        Family::Ipv6 => 4,
+    }
+}
+
+/// The octets of an address.
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+/// The value `address . port`.
+pub(crate) fn address_and_port(address: impl Into<IpAddr>, port: u16) -> Value {
+    Value::Octets([octets(address.into()), word_of(&port.to_be_bytes())].concat())
+}
+
+fn link_name(name: &str) -> Vec<u8> {
+    let mut octets = name.as_bytes().to_vec();
+    octets.resize(16, 0);
+    octets
+}
+
+/// The key of a set of link names.
+pub(crate) fn link_key(name: &str) -> Vec<u8> {
+    link_name(name)
+}
+
+/// `fib daddr type local`, or `fib daddr type != local`.
+pub(crate) fn to_this_machine(equal: bool) -> Rule {
+    vec![
+        Expression::DestinationType { word: 0 },
+        Expression::Compare { equal, value: ADDRESS_LOCAL.to_ne_bytes().to_vec() },
+    ]
+}
+
+/// `iifname NAME`, or `iifname != NAME`.
+pub(crate) fn incoming_link(name: &str, equal: bool) -> Rule {
+    vec![Expression::Meta { key: META_IIFNAME, word: 0 }, Expression::Compare { equal, value: link_name(name) }]
+}
+
+/// `iifname BEGIN*`, or `iifname != BEGIN*`.
+pub(crate) fn incoming_link_begins(begin: &str, equal: bool) -> Rule {
+    vec![load_port(), Expression::Compare { equal, value: begin.as_bytes().to_vec() }]
+}
+
+/// Loads the connection's mark.
+pub(crate) fn load_connection_mark() -> Expression {
+    Expression::Conntrack { key: CT_MARK, word: 0 }
+}
+
+/// Loads the name of the link that something came in by.
+pub(crate) fn load_port() -> Expression {
+    Expression::Meta { key: META_IIFNAME, word: 0 }
+}
+
+/// `oifname NAME`, or `oifname != NAME`.
+pub(crate) fn outgoing_link(name: &str, equal: bool) -> Rule {
+    vec![Expression::Meta { key: META_OIFNAME, word: 0 }, Expression::Compare { equal, value: link_name(name) }]
+}
+
+/// `iifname @SET`.
+pub(crate) fn incoming_link_in(set: &str) -> Rule {
+    vec![Expression::Meta { key: META_IIFNAME, word: 0 }, Expression::InSet { set: set.to_owned() }]
+}
+
+/// `oifname @SET`.
+pub(crate) fn outgoing_link_in(set: &str) -> Rule {
+    vec![Expression::Meta { key: META_OIFNAME, word: 0 }, Expression::InSet { set: set.to_owned() }]
+}
+
+/// Whether an address, which is loaded into word 0 on, is of a network.
+pub(crate) fn address_in(address: Expression, net: IpNet) -> Rule {
+    let mut rule = vec![address];
+    if net.prefix_len() < net.max_prefix_len() {
+        rule.push(Expression::Mask { mask: octets(net.netmask()) });
+    }
+    rule.push(Expression::Compare { equal: true, value: octets(net.network()) });
+    rule
+}
+
+/// Whether a MAC address, which is loaded into word 0 on, is made of an address of a network ([`names::mac_of`]).
+pub(crate) fn mac_in(mac: Expression, net: Ipv4Net) -> Rule {
+    let mask = [&[0xff, 0xff][..], &net.netmask().octets()].concat();
+    let value = names::mac_of(net.network()).0.to_vec();
+    vec![mac, Expression::Mask { mask }, Expression::Compare { equal: true, value }]
+}
+
+/// Whether an address, which is loaded into word 0 on, is the one that such a MAC address gives a link
+/// ([`crate::model::ipv6::link_local`]).
+pub(crate) fn link_local_in(address: Expression, net: Ipv4Net) -> Rule {
+    let [a, b, c, d] = net.netmask().octets();
+    let mask = [&[0xff; 10][..], &[a, 0xff, 0xff, b, c, d]].concat();
+    let value = ipv6::link_local(names::mac_of(net.network())).octets().to_vec();
+    vec![address, Expression::Mask { mask }, Expression::Compare { equal: true, value }]
+}
+
+/// Loads the IPv4 address that the sender's MAC address holds ([`names::mac_of`]).
+pub(crate) fn load_sender(word: u32) -> Expression {
+    Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET, length: 4, word }
+}
+
+/// Loads the last two octets of it.
+pub(crate) fn load_end_of_sender(word: u32) -> Expression {
+    Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET + 2, length: 2, word }
+}
+
+/// `ip saddr NET`, or `ip6 saddr NET`.
+pub(crate) fn source(net: impl Into<IpNet>) -> Rule {
+    let net = net.into();
+    address_in(load_source(Family::of(net.network())), net)
+}
+
+/// `ip daddr NET`, or `ip6 daddr NET`.
+pub(crate) fn destination(net: impl Into<IpNet>) -> Rule {
+    let net = net.into();
+    address_in(load_destination(Family::of(net.network())), net)
+}
+
+/// Loads the source address into word 0 on.
+pub(crate) fn load_source(family: Family) -> Expression {
+    load_address(family, SOURCE_OFFSET, IPV6_SOURCE_OFFSET)
+}
+
+/// Loads the destination address into word 0 on.
+pub(crate) fn load_destination(family: Family) -> Expression {
+    load_address(family, DESTINATION_OFFSET, IPV6_DESTINATION_OFFSET)
+}
+
+fn load_address(family: Family, ipv4: u32, ipv6: u32) -> Expression {
+    let offset = if family == Family::Ipv4 { ipv4 } else { ipv6 };
+    Expression::Payload { base: NETWORK_HEADER, offset, length: 4 * words(family), word: 0 }
+}
+
+/// Loads the transport protocol.
+pub(crate) fn load_protocol(word: u32) -> Expression {
+    Expression::Meta { key: META_L4PROTO, word }
+}
+
+/// Loads the destination port.
+pub(crate) fn load_destination_port(word: u32) -> Expression {
+    Expression::Payload { base: TRANSPORT_HEADER, offset: DESTINATION_PORT, length: 2, word }
+}
+
+/// `meta l4proto PROTOCOL`.
+pub(crate) fn protocol(protocol: PortProtocol) -> Rule {
+    vec![load_protocol(0), Expression::Compare { equal: true, value: vec![protocol.number()] }]
+}
+
+/// `meta l4proto icmp`, or `meta l4proto ipv6-icmp`.
+pub(crate) fn control_messages(family: Family) -> Rule {
+    let number = if family == Family::Ipv4 { ICMP } else { ICMPV6 };
+    vec![load_protocol(0), Expression::Compare { equal: true, value: vec![number] }]
+}
+
+/// `ct mark != 0 meta mark set ct mark`.
+pub(crate) fn restore_mark() -> Rule {
+    vec![
+        Expression::Conntrack { key: CT_MARK, word: 0 },
+        Expression::Compare { equal: false, value: vec![0; 4] },
+        Expression::SetMark { word: 0 },
+    ]
+}
+
+/// `th dport PORT`.
+pub(crate) fn destination_port(port: u16) -> Rule {
+    vec![load_destination_port(0), Expression::Compare { equal: true, value: port.to_be_bytes().to_vec() }]
+}
+
+/// Where the ports are in the headers of TCP and UDP.
+pub(crate) const SOURCE_PORT: u32 = 0;
+pub(crate) const DESTINATION_PORT: u32 = 2;
+
+/// `th sport FROM th sport set TO`, or the same with `dport`: in this packet alone.
+pub(crate) fn replace_port(offset: u32, from: u16, to: u16) -> Rule {
+    vec![
+        Expression::Payload { base: TRANSPORT_HEADER, offset, length: 2, word: 0 },
+        Expression::Compare { equal: true, value: from.to_be_bytes().to_vec() },
+        Expression::Immediate { word: 0, value: to.to_be_bytes().to_vec() },
+        Expression::SetPort { offset },
+    ]
+}
+
+/// `udp dport PORT @th,96,32 VNI`: a frame of an overlay on its way between nodes (RFC 7348, section 5).
+pub(crate) fn tunnelled(port: u16, vni: u32) -> Rule {
+    let identified = vec![load_identifier(), Expression::Compare { equal: true, value: identifier(vni).to_vec() }];
+    rule([protocol(PortProtocol::Udp), destination_port(port), identified])
+}
+
+/// Loads what says of a frame on its way between nodes which overlay it is of.
+pub(crate) fn load_identifier() -> Expression {
+    Expression::Payload { base: TRANSPORT_HEADER, offset: 12, length: 4, word: 0 }
+}
+
+/// The octets of it.
+pub(crate) fn identifier(vni: u32) -> [u8; 4] {
+    (vni << 8).to_be_bytes()
+}
+
+/// `meta secpath missing`: no IPsec was around it.
+pub(crate) fn came_unsealed() -> Rule {
+    vec![Expression::Meta { key: META_SECPATH, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
+}
+
+/// `rt ipsec missing`: no IPsec will be around it.
+pub(crate) fn leaves_unsealed() -> Rule {
+    vec![Expression::Route { key: RT_XFRM, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
+}
+
+/// `meta mark set MARK`.
+pub(crate) fn set_mark(mark: u32) -> Rule {
+    vec![Expression::Immediate { word: 0, value: mark.to_ne_bytes().to_vec() }, Expression::SetMark { word: 0 }]
+}
+
+fn conntrack_has(key: u32, bits: u32) -> Rule {
+    vec![
+        Expression::Conntrack { key, word: 0 },
+        Expression::Mask { mask: bits.to_ne_bytes().to_vec() },
+        Expression::Compare { equal: false, value: vec![0; 4] },
+    ]
+}
+
+/// `ct state established,related`.
+pub(crate) fn established() -> Rule {
+    conntrack_has(CT_STATE, STATE_ESTABLISHED | STATE_RELATED)
+}
+
+/// `ct state invalid tcp flags & (fin | syn | rst) == 0`: a segment from the middle of a connection that fits into no window.
+pub(crate) fn stray_segment() -> Rule {
+    let flags = Expression::Payload { base: TRANSPORT_HEADER, offset: 13, length: 1, word: 0 };
+    let has_none =
+        vec![flags, Expression::Mask { mask: vec![0b111] }, Expression::Compare { equal: true, value: vec![0] }];
+    rule([conntrack_has(CT_STATE, STATE_INVALID), protocol(PortProtocol::Tcp), has_none])
+}
+
+/// `ct status dnat`.
+pub(crate) fn translated() -> Rule {
+    conntrack_has(CT_STATUS, STATUS_DNAT)
+}
+
+/// `meta mark != 0`.
+pub(crate) fn marked() -> Rule {
+    vec![Expression::Meta { key: META_MARK, word: 0 }, Expression::Compare { equal: false, value: vec![0; 4] }]
+}
+
+/// Source NAT to an address.
+pub(crate) fn snat(address: IpAddr) -> Rule {
+    let family = Family::of(address);
+    vec![Expression::Immediate { word: 0, value: octets(address) }, Expression::Snat { family }]
+}
+
+/// Where destination NAT finds its port: behind an address of IPv4, and behind any key by which one of IPv6 is looked up.
+pub(crate) fn port_word(family: Family) -> u32 {
+    match family {
+        Family::Ipv4 => words(family),
+        Family::Ipv6 => 2 * words(family),
+    }
+}
+
+/// Destination NAT to an address and a port.
+pub(crate) fn dnat(address: IpAddr, port: u16) -> Rule {
+    let family = Family::of(address);
+    vec![
+        Expression::Immediate { word: 0, value: octets(address) },
+        Expression::Immediate { word: port_word(family), value: port.to_be_bytes().to_vec() },
+        Expression::Dnat { family, port: true },
+    ]
+}
+
+/// A verdict.
+pub(crate) fn accept() -> Rule {
+    vec![Expression::Verdict(Verdict::Accept)]
+}
+
+/// A verdict.
+pub(crate) fn discard() -> Rule {
+    vec![Expression::Verdict(Verdict::Drop)]
+}
+
+/// The parts one after the other.
+pub(crate) fn rule<const N: usize>(parts: [Rule; N]) -> Rule {
+    parts.concat()
+}
+
+/// What identifies a table's content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Fingerprint {
+    pub(crate) digest: u64,
+    pub(crate) rules: usize,
+    /// Of all elements of its named maps, in whatever order.
+    pub(crate) elements: u64,
+}

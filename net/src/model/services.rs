@@ -1,0 +1,125 @@
+//! The services on a node's overlays. Which ports and names they have is known without a look at them.
+//!
+//! Part of the node's intent. Invariant: each port and each name is counted as often as services list it.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+use skep_common::PortProtocol;
+use skep_common::keyed_map::KeyedSet;
+
+use crate::model::ids::NetworkId;
+use crate::model::intent::{PortNumber, ServiceIntent, ServiceKey};
+
+/// Each service once for each of its networks. A copy costs nothing, and what differs from it is found at once.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "KeyedSet<ServiceIntent>", into = "KeyedSet<ServiceIntent>")]
+pub struct Services {
+    all: KeyedSet<ServiceIntent>,
+    ports: OrdMap<PortNumber, usize>,
+    /// In lower case.
+    names: OrdMap<(NetworkId, String), usize>,
+}
+
+impl Services {
+    /// Adds one, and returns what it was on that network before.
+    pub fn insert(&mut self, service: impl Into<Arc<ServiceIntent>>) -> Option<Arc<ServiceIntent>> {
+        let service: Arc<ServiceIntent> = service.into();
+        self.tally(&service, 1);
+        self.all.insert(service).inspect(|old| self.tally(old, -1))
+    }
+
+    /// Takes one off a network.
+    pub fn remove(&mut self, key: &ServiceKey) -> Option<Arc<ServiceIntent>> {
+        self.all.remove(key).inspect(|old| self.tally(old, -1))
+    }
+
+    /// Takes out all that do not stay.
+    pub fn retain(&mut self, stays: impl FnMut(&ServiceIntent) -> bool) {
+        self.edit(|all| all.retain(stays));
+    }
+
+    /// Changes those that are meant.
+    pub fn change(&mut self, is_meant: impl Fn(&ServiceIntent) -> bool, change: impl FnMut(&mut ServiceIntent)) {
+        self.edit(|all| all.change(is_meant, change));
+    }
+
+    /// How often a port is published.
+    pub(crate) fn times_published(&self, number: PortNumber) -> usize {
+        self.ports.get(&number).copied().unwrap_or(0)
+    }
+
+    /// The ports that are published over a protocol.
+    pub(crate) fn published(&self, protocol: PortProtocol) -> Vec<u16> {
+        self.ports.range((protocol, u16::MIN)..=(protocol, u16::MAX)).map(|(number, _)| number.1).collect()
+    }
+
+    /// Whether one on a network has this name or alias.
+    pub(crate) fn has_name(&self, network: &NetworkId, name: &str) -> bool {
+        self.names.contains_key(&(network.clone(), name.to_ascii_lowercase()))
+    }
+
+    fn edit(&mut self, edit: impl FnOnce(&mut KeyedSet<ServiceIntent>)) {
+        let (before, mut after) = (self.all.clone(), self.all.clone());
+        edit(&mut after);
+        for (old, new) in after.since(&before) {
+            old.into_iter().for_each(|old| self.tally(old, -1));
+            new.into_iter().for_each(|new| self.tally(new, 1));
+        }
+        self.all = after;
+    }
+
+    fn tally(&mut self, service: &ServiceIntent, by: isize) {
+        for port in &service.ports {
+            count(&mut self.ports, port.number(), by);
+        }
+        for name in std::iter::once(&service.name).chain(&service.aliases) {
+            count(&mut self.names, (service.network.clone(), name.to_ascii_lowercase()), by);
+        }
+    }
+}
+
+fn count<K: Ord + Clone>(counts: &mut OrdMap<K, usize>, key: K, by: isize) {
+    match counts.get(&key).copied().unwrap_or(0).saturating_add_signed(by) {
+        0 => counts.remove(&key),
+        times => counts.insert(key, times),
+    };
+}
+
+impl Deref for Services {
+    type Target = KeyedSet<ServiceIntent>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.all
+    }
+}
+
+impl From<KeyedSet<ServiceIntent>> for Services {
+    fn from(all: KeyedSet<ServiceIntent>) -> Self {
+        let mut counted = Self::default();
+        all.iter().for_each(|service| counted.tally(service, 1));
+        Self { all, ..counted }
+    }
+}
+
+impl From<Services> for KeyedSet<ServiceIntent> {
+    fn from(services: Services) -> Self {
+        services.all
+    }
+}
+
+impl<I: Into<Arc<ServiceIntent>>> Extend<I> for Services {
+    fn extend<All: IntoIterator<Item = I>>(&mut self, all: All) {
+        for service in all {
+            self.insert(service);
+        }
+    }
+}
+
+impl<I: Into<Arc<ServiceIntent>>> FromIterator<I> for Services {
+    fn from_iter<All: IntoIterator<Item = I>>(all: All) -> Self {
+        KeyedSet::<ServiceIntent>::from_iter(all).into()
+    }
+}

@@ -1,0 +1,273 @@
+//! Looking without changing: who is on a network, and what stands in the traffic's way.
+//!
+//! Called by `cli` (`network inspect`, `info`).
+
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+
+use crate::error::{Error, Result};
+use crate::host::{firewalld, iptables_legacy};
+use crate::kernel::netlink::{NetlinkSocket, Protocol};
+use crate::kernel::netns::outside_of_event_loops;
+use crate::kernel::nft::foreign;
+use crate::kernel::nft::foreign_chains;
+use crate::kernel::nft::foreign_chains::Barrier;
+use crate::kernel::sysctl;
+use crate::model::Place;
+use crate::model::ids::NetworkId;
+use crate::model::intent::OverlayIntent;
+use crate::model::names;
+use crate::model::network::NetworkDefinition;
+use crate::model::results::{EndpointView, Finding, NetworkView, Surroundings};
+use crate::net::Net;
+use crate::node::underlay;
+use crate::plan;
+use crate::reconcile::linux::Linux;
+use crate::reconcile::observe;
+use crate::state::{NodeRecord, State};
+
+/// Length of the longest prefix of a route that the managers are told of.
+const ROUTE_MAX: u8 = 29;
+/// So many routes they are told of at most, for each manager keeps them.
+const ROUTES_MAX: usize = 100;
+
+impl Net {
+    /// A network, local or overlay, by name, id or prefix, and its legs on this machine.
+    ///
+    /// # Errors
+    /// [`Error::NetworkNotFound`].
+    pub fn inspect_network(&self, name: &str) -> Result<NetworkView> {
+        let state = self.state()?;
+        let overlay = state.node.as_ref().and_then(|node| Some((node, find_overlay(node, name)?)));
+        match (self.networks.get(name), overlay) {
+            (Ok(definition), Some((node, network))) if network.id.as_str() == name && definition.id != network.id => {
+                Ok(overlay_view(&state, node, network))
+            }
+            (Ok(definition), _) => Ok(local_view(&state, definition)),
+            (Err(_), Some((node, network))) => Ok(overlay_view(&state, node, network)),
+            (Err(failure), None) => Err(failure),
+        }
+    }
+
+    /// Whether this node has been told that somebody on it who is no task has this address of an overlay, and is called
+    /// `name` unless he has no names: the address may be that of somebody who has just gone.
+    ///
+    /// # Errors
+    /// When the node's record cannot be read.
+    pub fn is_lent(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
+        let Some(node) = self.node()? else { return Ok(false) };
+        let found = node.intent.endpoint(network, address);
+        let found = found.filter(|it| it.names.is_empty() || it.names.iter().any(|own| own == name));
+        Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
+    }
+
+    /// Whether this kernel can carry the encrypted overlay `name`.
+    ///
+    /// # Errors
+    /// Why it cannot.
+    pub fn try_sealing(&self, name: &str) -> Result<()> {
+        // Or an agent would take what is made for the trial for a leftover.
+        let _lock = self.paths.hold()?;
+        let tried = Linux::new(&self.paths).try_sealing();
+        tried.map_err(|source| Error::EncryptionUnsupported { name: name.to_owned(), source })
+    }
+
+    /// What on this machine stands in the way of containers' traffic.
+    ///
+    /// # Errors
+    /// When the kernel's state cannot be read.
+    pub fn diagnose(&self) -> Result<Vec<Finding>> {
+        match &self.uplink {
+            // Before the first container there is nothing in its way.
+            Some(uplink) if !uplink.exists() => Ok(Vec::new()),
+            _ => self.at_home(|| self.diagnose_now()),
+        }
+    }
+
+    fn diagnose_now(&self) -> Result<Vec<Finding>> {
+        let failed = |source| Error::Observe { what: "firewall", place: Place::Host.to_string(), source };
+        let mut findings = Vec::new();
+        let socket = NetlinkSocket::open(Protocol::Netfilter).map_err(failed)?;
+        match foreign::tables(&socket) {
+            Ok(tables) => {
+                findings.extend(foreign_chains::barriers(&socket).map_err(failed)?.iter().filter_map(barrier_finding));
+                if tables.iter().any(|table| table == firewalld::TABLE) {
+                    findings.extend(self.behind_firewalld(&socket)?);
+                }
+            }
+            Err(failure) => findings.push(Finding::new(
+                format!("the kernel has no nf_tables ({failure}): no ports can be published"),
+                "modprobe nf_tables",
+            )),
+        }
+        if self.paths.unguarded().exists() {
+            findings.push(Finding::new(
+                "this kernel has no rules for bridges (CONFIG_NF_TABLES_BRIDGE): containers with NET_RAW or NET_ADMIN can \
+                 take the addresses of others",
+                "--cap-drop NET_RAW, or another kernel and then `--repair`",
+            ));
+        }
+        if self.paths.untimed().exists() {
+            findings.push(Finding::new(
+                "this kernel has no time-outs of single services (CONFIG_NF_CONNTRACK_TIMEOUT): their connections keep their \
+                 tasks for as long as those of others",
+                "nothing, or another kernel and then `--repair`",
+            ));
+        }
+        if iptables_legacy::keeps_back() {
+            findings.push(Finding::new(iptables_legacy::PROBLEM, iptables_legacy::REMEDY));
+        }
+        if sysctl::read("net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0") {
+            // It comes with the first container, and goes with the last.
+            if self.state()?.bridged().any(|network| network.subnet.is_some()) {
+                findings.push(Finding::new(
+                    "net.ipv4.ip_forward is 0: containers reach nothing but each other",
+                    "sysctl -w net.ipv4.ip_forward=1",
+                ));
+            }
+        } else if let Some(link) = observe::way_out_link()
+            && sysctl::read(&format!("net/ipv4/conf/{link}/forwarding")).is_ok_and(|value| value.trim() == "0")
+        {
+            findings.push(Finding::new(
+                format!(
+                    "nothing that comes in over {link} is forwarded: containers get no answers, nor clients from there"
+                ),
+                format!("sysctl -w net/ipv4/conf/{link}/forwarding=1"),
+            ));
+        }
+        Ok(findings)
+    }
+
+    /// What firewalld may keep back.
+    fn behind_firewalld(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
+        let state = self.state()?;
+        let bridges = plan::bridges_in_use(&state);
+        let unknown = foreign::unnamed(socket, firewalld::TABLE, &bridges);
+        let failed = |source| Error::Observe { what: "firewall", place: Place::Host.to_string(), source };
+        let mut findings: Vec<Finding> = unknown
+            .map_err(failed)?
+            .into_iter()
+            .map(|bridge| {
+                Finding::new(
+                    format!("firewalld has {bridge} in no zone, and rejects what its containers send elsewhere"),
+                    format!("firewall-cmd --zone={} --add-interface={bridge}", firewalld::TRUSTED),
+                )
+            })
+            .collect();
+        if let Some(node) = &state.node {
+            findings.push(Finding::new(
+                "firewalld is active: other nodes reach this one at ports that it opens",
+                format!(
+                    "nothing, if they do; else firewall-cmd --permanent --add-port=2377/tcp --add-port=7946/tcp \
+                     --add-port={}/udp, and --reload",
+                    node.intent.data_path_port
+                ),
+            ));
+        }
+        Ok(findings)
+    }
+
+    /// What other nodes have to know of this machine's own networks, which send overlays' packets to `data_path`.
+    ///
+    /// # Errors
+    /// When the kernel's links and routes cannot be read.
+    pub fn surroundings(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
+        outside_of_event_loops(|| self.surroundings_now(data_path))
+    }
+
+    fn surroundings_now(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
+        let (mtu, is_here) = underlay(&mut Linux::new(&self.paths), data_path)?;
+        let own: Vec<Ipv4Net> = self.networks.list()?.iter().filter_map(|network| network.subnet).collect();
+        let mut routes = crate::kernel::host_links::host_destinations()?;
+        // Those of single machines come and go with whatever else runs here.
+        routes.retain(|route| (1..=ROUTE_MAX).contains(&route.prefix_len()) && !own.contains(route));
+        routes.sort();
+        routes.dedup();
+        routes.truncate(ROUTES_MAX);
+        Ok(Surroundings { underlay_mtu: is_here.then_some(mtu), routes })
+    }
+
+    /// The overlays in the node intent applied last, by name.
+    ///
+    /// # Errors
+    /// When the record cannot be read.
+    pub fn overlays(&self) -> Result<Vec<OverlayIntent>> {
+        let mut networks = self.node_frame()?.map(|node| node.intent.networks.clone()).unwrap_or_default();
+        networks.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(networks)
+    }
+}
+
+fn barrier_finding(barrier: &Barrier) -> Option<Finding> {
+    if barrier.table == firewalld::TABLE {
+        return None;
+    }
+    let Barrier { family, table, chain, by_policy } = barrier;
+    if foreign::is_forward_chain(barrier) {
+        let how = if *by_policy { "has the policy DROP" } else { "ends with a rule that lets nothing through" };
+        return Some(Finding::new(
+            format!("the FORWARD chain of iptables' filter table {how}"),
+            "nothing, as long as it is iptables-nft: rules tagged skep: let the bridges through",
+        ));
+    }
+    let how = if *by_policy { "by its policy" } else { "by its last rule" };
+    Some(Finding::new(
+        format!("chain {chain} of table {family} {table} drops, {how}, what is forwarded and not accepted before"),
+        "accept there what comes from and goes to skep0, skep_gwbridge and br-*: no other table can overrule it",
+    ))
+}
+
+fn find_overlay<'a>(node: &'a NodeRecord, name: &str) -> Option<&'a OverlayIntent> {
+    let networks = &node.intent.networks;
+    let by_id = networks.iter().find(|network| network.id.as_str() == name);
+    let exact = by_id.or_else(|| networks.iter().find(|network| network.name == name));
+    exact.or_else(|| networks.iter().find(|network| !name.is_empty() && network.id.as_str().starts_with(name)))
+}
+
+fn containers(state: &State, id: &NetworkId) -> Vec<EndpointView> {
+    let mut views = Vec::new();
+    for record in state.records() {
+        for leg in record.sandbox.endpoints.iter().filter(|leg| leg.network == *id) {
+            views.push(EndpointView {
+                sandbox: record.intent.id.to_string(),
+                name: record.intent.name.clone(),
+                mac: leg.mac,
+                address: leg.ipv4(),
+                ipv6_address: leg.ipv6.as_ref().map(|ipv6| ipv6.address),
+            });
+        }
+    }
+    views
+}
+
+fn local_view(state: &State, definition: NetworkDefinition) -> NetworkView {
+    let mut endpoints = containers(state, &definition.id);
+    let mesh = state.node.as_ref().and_then(|node| node.ingress_gateway_address);
+    if let (names::GATEWAY_BRIDGE, Some(address), Some(subnet)) = (definition.name.as_str(), mesh, definition.subnet) {
+        endpoints.extend(balancer_view("ingress-sbox", "gateway_ingress-sbox", address, subnet));
+    }
+    let (id, name) = (definition.id.clone(), definition.name.clone());
+    NetworkView { id, name, definition: Some(definition), ingress: false, endpoints }
+}
+
+fn overlay_view(state: &State, node: &NodeRecord, network: &OverlayIntent) -> NetworkView {
+    let mut endpoints = containers(state, &network.id);
+    let sandbox = if network.ingress { "ingress-sbox".to_owned() } else { format!("lb-{}", network.name) };
+    let name = format!("{}-endpoint", network.name);
+    let own = node.overlay(&network.id).and_then(|network| network.lb_address);
+    let own = own.and_then(|address| Some((address, network.subnet_of(address)?)));
+    endpoints.extend(own.and_then(|(address, (subnet, _))| balancer_view(&sandbox, &name, address, subnet)));
+    let (id, name) = (network.id.clone(), network.name.clone());
+    NetworkView { id, name, definition: None, ingress: network.ingress, endpoints }
+}
+
+fn balancer_view(sandbox: &str, name: &str, address: std::net::Ipv4Addr, subnet: Ipv4Net) -> Option<EndpointView> {
+    Some(EndpointView {
+        sandbox: sandbox.to_owned(),
+        name: name.to_owned(),
+        mac: names::mac_of(address),
+        address: Some(Ipv4Net::new(address, subnet.prefix_len()).ok()?),
+        ipv6_address: None,
+    })
+}

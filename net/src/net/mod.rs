@@ -1,0 +1,674 @@
+//! The crate's front door: containers' sandboxes and the node's overlay data plane.
+//!
+//! Called by `runtime` (connect, disconnect, redirect_dns, gc), by the swarm agent (apply_node,
+//! teardown_node) and by `cli` (inspect, diagnose). All calls block; an async caller uses
+//! `spawn_blocking`. Invariant: intents are on disk before the kernel changes (but for `redirect_dns`), and every change is
+//! made under one lock, so each call finds the kernel as the intents say, or makes it so; who only adds or takes out his
+//! [`Share`] leaves the rest to the agent's look. Outside of the lock happens only what
+//! concerns nobody else: an empty namespace comes before, and afterwards firewalld is asked, which may take its time, and the
+//! kernel ends namespaces with their links.
+
+pub(crate) mod inspect;
+pub(crate) mod networks;
+pub(crate) mod port_drain;
+mod redirects;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
+
+use redirects::{forget_left, forget_translated, over_udp};
+pub(crate) use redirects::{forget_overlooked, forget_untranslated};
+use skep_common::files::{Cache, FileError, load, remove_replaced};
+
+use crate::dns::records;
+use crate::error::{Error, Result};
+use crate::files::{self, NetPaths, Queue};
+use crate::host::firewalld;
+use crate::host::rootless;
+use crate::host::rootless::Uplink;
+use crate::kernel::netlink::Protocol;
+use crate::kernel::netns;
+use crate::kernel::netns::outside_of_event_loops;
+use crate::kernel::nft::foreign;
+use crate::model::ids::{NetworkId, SandboxId};
+use crate::model::intent::{NetworkRef, SandboxIntent};
+use crate::model::ipam::Pool;
+use crate::model::names;
+use crate::model::network::NetworkDefinition;
+use crate::model::op::Op;
+use crate::model::results::{Backend, Sandbox};
+use crate::model::{Family, LinkKind, Place, Plan, Reach, Scope, Space};
+use crate::node::{Applied, Cutter};
+use crate::plan::Share;
+use crate::plan::resolve;
+use crate::reconcile::change_tracker::Vigil;
+use crate::reconcile::diff;
+use crate::reconcile::linux::Linux;
+use crate::reconcile::{apply, neighbours, observe};
+use crate::state::store::NetworkStore;
+use crate::state::{self, SandboxRecord, State};
+use crate::{plan, ports};
+
+/// How often a connection that its program has closed asks for its peer's last word (see the kernel's ip-sysctl). It holds its
+/// namespace and thereby the links meanwhile, by default for a hundred seconds, and a bridge has 1,023 ports. A program that ends
+/// right after it has hung up leaves one, as the peer delays that word by longer than it takes to remove the addresses.
+const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
+
+/// How it stands with the rules that containers share, while one comes or goes.
+enum Shared {
+    /// Its [`Share`] is added, or taken out.
+    Amended,
+    /// They are to be planned whole and compared with the kernel's. This is what there was before, where nobody has changed it.
+    Known(Plan),
+}
+
+/// The networks of one machine (or of one of the nodes on it).
+#[derive(Debug, Clone)]
+pub struct Net {
+    pub(crate) paths: NetPaths,
+    pub(crate) networks: NetworkStore,
+    pub(crate) chosen_balancer: Option<Backend>,
+    /// What takes the place of the machine's own network, where that is closed to this process.
+    pub(crate) uplink: Option<Uplink>,
+    /// What the swarm's agent has applied last. Other processes change containers only.
+    pub(crate) applied: Arc<Mutex<Option<Applied>>>,
+    pub(crate) cutter: Arc<Cutter>,
+    pub(crate) vigil: Arc<Mutex<Vigil>>,
+    records: Arc<Cache<SandboxRecord>>,
+    /// All of them, for as long as none is replaced.
+    all_records: Arc<Cache<Vec<Arc<SandboxRecord>>>>,
+    /// What their files are called.
+    record_names: Arc<Cache<Vec<String>>>,
+    /// What lists show of them, for processes that need no more.
+    listed: Arc<Cache<Vec<Arc<Sandbox>>>>,
+}
+
+impl Net {
+    /// Opens the networks below two roots, whose directories are made. Touches no kernel state.
+    ///
+    /// # Errors
+    /// [`Error::File`] when a directory cannot be made.
+    pub fn open(paths: NetPaths) -> Result<Self> {
+        for directory in [paths.networks(), paths.sandboxes(), paths.namespaces()] {
+            // On a frozen file system mkdir(2) waits, also for what is there.
+            if !directory.is_dir() {
+                fs::create_dir_all(&directory).map_err(FileError::context("create directory", directory))?;
+            }
+        }
+        let networks = NetworkStore::new(paths.networks());
+        let uplink = rootless::is_network_closed().then(|| Uplink::new(&paths));
+        Ok(Self {
+            paths,
+            networks,
+            chosen_balancer: None,
+            uplink,
+            applied: Arc::default(),
+            cutter: Arc::default(),
+            vigil: Arc::default(),
+            records: Arc::default(),
+            all_records: Arc::default(),
+            record_names: Arc::default(),
+            listed: Arc::default(),
+        })
+    }
+
+    /// Balances services in this way, whatever the kernel offers; `None` takes what is best there.
+    #[must_use]
+    pub fn with_load_balancer(mut self, chosen: Option<Backend>) -> Self {
+        self.chosen_balancer = chosen;
+        self
+    }
+
+    /// Takes the subnets that nobody names from these pools, if there are any, in the place of docker's.
+    #[must_use]
+    pub fn with_address_pools(mut self, pools: Vec<Pool>) -> Self {
+        if !pools.is_empty() {
+            self.networks.pools = pools.into();
+        }
+        self
+    }
+
+    /// Where state is kept.
+    pub fn paths(&self) -> &NetPaths {
+        &self.paths
+    }
+
+    /// Everything that is known on disk.
+    pub(crate) fn state(&self) -> Result<State> {
+        Ok(State { node: self.node()?, ..self.state_without_node()? })
+    }
+
+    /// The same for who knows the node's record.
+    pub(crate) fn state_without_node(&self) -> Result<State> {
+        self.state_of(&self.connected()?)
+    }
+
+    /// The same as if there were no other containers than these.
+    fn state_of(&self, records: &[Arc<SandboxRecord>]) -> Result<State> {
+        let state = State::new(&self.paths, self.networks.list()?, records);
+        Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
+    }
+
+    /// Does what concerns the machine's own network, or the one in its place.
+    pub(crate) fn at_home<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        match &self.uplink {
+            Some(uplink) => outside_of_event_loops(|| uplink.inside(work))?,
+            None => outside_of_event_loops(work),
+        }
+    }
+
+    /// Has this process, which has one thread, be in the network in place of the machine's, if there is one.
+    pub(crate) fn enter_uplink(&self) -> Result<()> {
+        self.uplink.as_ref().map_or(Ok(()), Uplink::enter)
+    }
+
+    /// The program that leads out of the network in place of the machine's, if one does.
+    pub fn uplink_program(&self) -> Option<i32> {
+        self.uplink.as_ref().and_then(Uplink::program)
+    }
+
+    /// Ends the network in place of the machine's: nobody has containers on it any more.
+    ///
+    /// # Errors
+    /// Something of it could not be removed.
+    pub fn lower_uplink(&self) -> Result<()> {
+        self.uplink.as_ref().map_or(Ok(()), Uplink::lower)
+    }
+
+    /// The networks defined on this machine.
+    pub fn networks(&self) -> &NetworkStore {
+        &self.networks
+    }
+
+    /// Gives a container its network, or brings it to a changed intent. Doing it twice is once.
+    ///
+    /// # Errors
+    /// Any; what was done is undone first.
+    pub fn connect(&self, intent: &SandboxIntent) -> Result<Sandbox> {
+        let Some(uplink) = &self.uplink else { return outside_of_event_loops(|| self.connect_now(intent)) };
+        let mut intent = intent.clone();
+        if !intent.endpoints.is_empty() {
+            ports::choose_on_machine(&self.state_without_node()?, &mut intent)?;
+            uplink.raise()?;
+        }
+        self.at_home(|| self.connect_now(&intent))
+    }
+
+    /// Has a container that is about to be connected live in the network namespace that `make` makes, unless it has one: one
+    /// that belongs to a user namespace, say.
+    ///
+    /// # Errors
+    /// `make` fails, or it cannot be kept.
+    pub fn provide_namespace(&self, id: &SandboxId, make: impl FnOnce() -> io::Result<OwnedFd>) -> Result<()> {
+        let path = self.paths.namespace(&names::sandbox_namespace(id));
+        if netns::exists(&path) {
+            return Ok(());
+        }
+        let placed = make().and_then(|namespace| netns::place(&path, &namespace));
+        placed.map_err(|source| Error::Namespace { operation: "create", path, source })
+    }
+
+    fn connect_now(&self, intent: &SandboxIntent) -> Result<Sandbox> {
+        intent.validate()?;
+        if intent.endpoints.iter().any(|endpoint| matches!(endpoint.network, NetworkRef::Overlay(_))) {
+            self.networks.gateway_bridge(false)?;
+        }
+        let namespace = self.paths.namespace(&names::sandbox_namespace(&intent.id));
+        // Under the lock, containers that start at once would wait for each other's: the kernel takes milliseconds.
+        let is_new = netns::create(&namespace)?;
+        let connected = self.connect_in_turn(intent);
+        // Where it was connected before, it is so again.
+        if is_new
+            && connected.is_err()
+            && matches!(self.sandbox(&intent.id), Ok(None))
+            && let Err(left) = netns::remove(&namespace)
+        {
+            tracing::warn!(sandbox = %intent.id, %left, "undoing a failed connect");
+        }
+        connected
+    }
+
+    /// The part of it that one caller does at a time.
+    fn connect_in_turn(&self, intent: &SandboxIntent) -> Result<Sandbox> {
+        let locks = self.paths.hold_after(Queue::Joining)?;
+        self.check_namespace_is_free(intent)?;
+        let previous: Option<SandboxRecord> = load(&self.paths.sandbox(&intent.id))?;
+        let was_alone = previous.as_ref().is_none_or(|record| record.alone);
+        let alone = was_alone && intent.endpoints.is_empty() && intent.ports.is_empty();
+        let mut state = match alone {
+            true => State { alone, ..State::default() },
+            false => State { way_out_mtu: observe::way_out_mtu(), ..self.state()? },
+        };
+        state.sandboxes.remove(&intent.id);
+        let mut intent = intent.clone();
+        intent.dns = intent.dns.or(previous.as_ref().and_then(|record| record.intent.dns));
+        let sandbox = resolve::resolve(&state, &self.paths, &intent, previous.as_ref())?;
+        let (sandbox, first) = (Arc::new(sandbox), previous.is_none());
+        let dns_redirect = previous.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
+        let record =
+            SandboxRecord { version: state::VERSION, intent, sandbox, closed: false, alone, first, dns_redirect };
+        let (id, record) = (record.intent.id.clone(), Arc::new(record));
+        files::store_volatile(&self.paths.sandbox(&id), &record)?;
+        let mut linux = Linux::new(&self.paths);
+        // Where no agent looks at everything, what others have damaged is found by who comes next.
+        let is_trusted = !alone && self.is_looked_after();
+        let share = is_trusted.then(|| Share::of(&state, &record, state.sandboxes.values().cloned())).flatten();
+        let shared = match share.filter(|share| amend(&mut linux, &share.add())) {
+            Some(_) => Shared::Amended,
+            None => self.known(&state, previous.as_ref(), &record),
+        };
+        state.sandboxes.insert(id.clone(), Arc::clone(&record));
+        match self.make(&state, &record, previous.as_ref(), &shared, &mut linux) {
+            Ok(()) => {
+                self.write_local_names(&state, previous.iter().chain([&*record]))?;
+                drop(locks);
+                firewalld::let_through(&plan::bridges_in_use(&state));
+                Ok(Sandbox::clone(&record.sandbox))
+            }
+            Err(failure) => {
+                state.sandboxes.remove(&id);
+                if let Err(left) = self.undo(state, &record, previous) {
+                    tracing::warn!(sandbox = %id, %left, "undoing a failed connect");
+                }
+                Err(failure)
+            }
+        }
+    }
+
+    /// Takes back a change that failed half way: what was connected before stays so.
+    fn undo(&self, mut state: State, record: &SandboxRecord, previous: Option<SandboxRecord>) -> Result<()> {
+        let (unknown, mut linux) = (Shared::Known(Plan::default()), Linux::new(&self.paths));
+        let Some(previous) = previous else {
+            self.unmake(&state, record, &unknown, &mut linux)?;
+            return self.write_local_names(&state, std::iter::once(record));
+        };
+        // Should this be killed, its end has to look for what the change has made among others.
+        let previous = SandboxRecord { alone: record.alone, first: false, ..previous };
+        let id = previous.intent.id.clone();
+        files::store_volatile(&self.paths.sandbox(&id), &previous)?;
+        state.sandboxes.insert(id, Arc::new(previous.clone()));
+        self.make(&state, &previous, Some(record), &unknown, &mut linux)
+    }
+
+    /// Takes a container's network away. Nothing there is fine.
+    ///
+    /// # Errors
+    /// When something could not be removed; the rest is removed all the same.
+    pub fn disconnect(&self, id: &SandboxId) -> Result<()> {
+        let (record, namespace) = (self.paths.sandbox(id), self.paths.namespace(&names::sandbox_namespace(id)));
+        if !record.exists() && !namespace.exists() {
+            // It left its networks when it ended. Nobody waits for those who change theirs to hear that.
+            return Ok(remove_replaced(&record)?);
+        }
+        self.at_home(|| self.disconnect_now(id, &record))
+    }
+
+    /// When the last container began to leave its networks, as long as this one has not left its own. While that changes, one that
+    /// has ended may only be waiting for its turn.
+    pub fn last_to_leave_before(&self, id: &SandboxId) -> Option<SystemTime> {
+        self.paths.last_turn_in(Queue::Leaving).filter(|_| self.paths.sandbox(id).exists())
+    }
+
+    fn disconnect_now(&self, id: &SandboxId, record: &Path) -> Result<()> {
+        let _locks = self.paths.hold_after(Queue::Leaving)?;
+        let own = match load::<SandboxRecord>(record)? {
+            Some(own) if own.alone => return self.unmake_alone(id),
+            Some(own) => Arc::new(own),
+            // A connect that was killed at its first steps may have left a namespace, and the beginning of a record.
+            None if self.namesake(id)?.is_none() => return self.unmake_alone(id),
+            None => return Ok(remove_replaced(record)?),
+        };
+        let frame = self.frame_around(&own);
+        let is_brief = frame.is_some();
+        let node = if is_brief { frame } else { self.node()? };
+        let (bare, mut linux) = (State { node, ..self.state_of(&[])? }, Linux::new(&self.paths));
+        let names = self.record_names()?;
+        let others = names.iter().filter_map(|name| load(&self.paths.sandboxes().join(name)).ok()?);
+        let all_others = || -> Result<State> {
+            let node = if is_brief { self.node()? } else { bare.node.clone() };
+            let mut state = State { node, ..self.state_without_node()? };
+            state.sandboxes.remove(id);
+            Ok(state)
+        };
+        // Outside of a swarm nobody else looks at everything.
+        let share = bare.node.as_ref().and_then(|_| Share::of(&bare, &own, others));
+        if share.is_some_and(|share| amend(&mut linux, &share.remove())) {
+            self.unmake(&bare, &own, &Shared::Amended, &mut linux)?;
+            if !self.may_be_named(&bare, &own) {
+                return Ok(());
+            }
+            return self.write_local_names(&all_others()?, std::iter::once(&*own));
+        }
+        let state = all_others()?;
+        self.unmake(&state, &own, &self.known(&state, Some(&own), &own), &mut linux)?;
+        self.write_local_names(&state, std::iter::once(&*own))
+    }
+
+    /// The connected sandbox of a container.
+    ///
+    /// # Errors
+    /// When its record cannot be read.
+    pub fn sandbox(&self, id: &SandboxId) -> Result<Option<Sandbox>> {
+        let record: Option<SandboxRecord> = load(&self.paths.sandbox(id))?;
+        Ok(record.map(|record| Arc::unwrap_or_clone(record.sandbox)))
+    }
+
+    /// All connected sandboxes, by id.
+    ///
+    /// # Errors
+    /// When a record cannot be read.
+    pub fn sandboxes(&self) -> Result<Vec<Arc<Sandbox>>> {
+        let read = || -> Result<Vec<Arc<Sandbox>>> {
+            Ok(self.connected()?.iter().map(|record| Arc::clone(&record.sandbox)).collect())
+        };
+        let left = self.paths.known();
+        let is_first = self.listed.take_over(&left);
+        let listed = self.listed.get(&self.paths.sandboxes(), |_| read())?;
+        if is_first {
+            self.listed.leave(&left);
+        }
+        Ok(listed.to_vec())
+    }
+
+    /// The connected sandboxes whose namespace somebody has unmounted.
+    ///
+    /// # Errors
+    /// When the records cannot be listed.
+    pub fn without_namespace(&self) -> Result<Vec<SandboxId>> {
+        let mut ids = self.connected_ids()?;
+        ids.retain(|id| !netns::exists(&self.paths.namespace(&names::sandbox_namespace(id))));
+        Ok(ids)
+    }
+
+    /// Of the records that this process has read before, only those are read again that were replaced.
+    fn connected(&self) -> Result<Arc<Vec<Arc<SandboxRecord>>>> {
+        self.all_records.get(&self.paths.sandboxes(), |_| self.read_connected())
+    }
+
+    fn read_connected(&self) -> Result<Vec<Arc<SandboxRecord>>> {
+        let read = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
+        let mut records = Vec::new();
+        for record in self.records.get_each(&self.paths.sandboxes(), &self.record_names()?, read) {
+            match record {
+                Ok(record) => records.push(record),
+                Err(Some(error)) => return Err(error),
+                // It has gone meanwhile.
+                Err(None) => {}
+            }
+        }
+        Ok(records)
+    }
+
+    /// The names of the records' files, in order.
+    pub(crate) fn record_names(&self) -> Result<Arc<Vec<String>>> {
+        self.record_names.get(&self.paths.sandboxes(), |directory| {
+            let mut names = files::names_in(directory)?;
+            names.retain(|name| !name.starts_with('.') && name.ends_with(".json"));
+            Ok(names)
+        })
+    }
+
+    /// Whose records there are. None of them is read.
+    fn connected_ids(&self) -> Result<Vec<SandboxId>> {
+        Ok(self.record_names()?.iter().filter_map(|name| SandboxId::new(name.strip_suffix(".json")?).ok()).collect())
+    }
+
+    /// Takes away the network of every container that is not `live`. Returns whose it took.
+    ///
+    /// # Errors
+    /// When something could not be removed; the rest is removed all the same.
+    pub fn gc(&self, live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
+        let mut gone = Vec::new();
+        let mut failure = None;
+        for id in self.connected_ids()?.iter().filter(|id| !live(id)) {
+            match self.disconnect(id) {
+                Ok(()) => gone.push(id.clone()),
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        failure.map_or(Ok(gone), Err)
+    }
+
+    /// Two ids may begin with the same twelve characters; their namespaces would be one.
+    fn check_namespace_is_free(&self, intent: &SandboxIntent) -> Result<()> {
+        match self.namesake(&intent.id)? {
+            None => Ok(()),
+            Some(other) => Err(Error::InvalidIntent {
+                subject: format!("container {}", intent.name),
+                reason: format!("its id begins as that of container {other}"),
+            }),
+        }
+    }
+
+    /// Another container whose namespace has the same name. The names of the records tell.
+    fn namesake(&self, id: &SandboxId) -> Result<Option<SandboxId>> {
+        let name = names::sandbox_namespace(id);
+        Ok(self.connected_ids()?.into_iter().find(|other| other != id && names::sandbox_namespace(other) == name))
+    }
+
+    /// What there should be in the namespaces that others share with a container, which was as `before` and is not in the `state`.
+    fn known(&self, state: &State, before: Option<&SandboxRecord>, record: &SandboxRecord) -> Shared {
+        let (mut state, mut known) = (state.clone(), Plan::default());
+        state.sandboxes.extend(before.map(|before| (before.intent.id.clone(), Arc::new(before.clone()))));
+        for leg in before.into_iter().chain([record]).flat_map(|record| &record.sandbox.endpoints) {
+            known.space(&state.overlay_place(&leg.network));
+        }
+        self.plan_host(&state, &mut known, &mut Scope::new());
+        Shared::Known(known)
+    }
+
+    /// What there is within the scope, to which the shared rules are added unless they are done.
+    fn observe(
+        &self,
+        state: &State,
+        shared: &Shared,
+        desired: &mut Plan,
+        mut scope: Scope,
+        linux: &mut Linux,
+    ) -> Result<Plan> {
+        keep_shared(&scope, desired);
+        let Shared::Known(known) = shared else { return observe::observe(linux, &scope, desired, Plan::default()) };
+        self.plan_host(state, desired, &mut scope);
+        let mut observed = observe::observe(linux, &scope, desired, Plan::default())?;
+        observed.recognise(known);
+        Ok(observed)
+    }
+
+    /// Makes a sandbox as recorded.
+    fn make(
+        &self,
+        state: &State,
+        record: &SandboxRecord,
+        previous: Option<&SandboxRecord>,
+        shared: &Shared,
+        linux: &mut Linux,
+    ) -> Result<()> {
+        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        if let Some(previous) = previous {
+            plan::look_into(state, previous, &mut scope);
+        }
+        plan::sandbox(state, record, &mut desired, &mut scope)?;
+        if previous.is_none() {
+            plan::inherit_forwarding(record, &mut desired);
+            // There is nothing in a namespace before there is a record.
+            scope.remove(&Place::Named(names::sandbox_namespace(&record.intent.id)));
+        }
+        let joined: Vec<Place> = desired.places.keys().filter(|place| is_overlay(place)).cloned().collect();
+        let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
+        // Who asks for the same again may have been killed before the routes.
+        if let Some(previous) = previous.filter(|previous| previous.intent != record.intent) {
+            leave_way_out(previous, &mut observed, &desired);
+        }
+        if let Some(place) = joined.iter().find(|place| !observed.places.contains_key(place)) {
+            return Err(Error::OverlayNotHere { network: place.to_string() });
+        }
+        desired.places.retain(|place, _| !is_overlay(place) || observed.places.contains_key(place));
+        apply::up(linux, &diff::diff(&observed, &desired))?;
+        neighbours::announce(state, record, previous, linux);
+        if let Some(previous) = previous {
+            forget_left(previous, record, linux);
+        }
+        if state.alone || matches!(shared, Shared::Amended) {
+            return Ok(());
+        }
+        self.let_through(state, linux);
+        self.mend(state, record, &observed, linux);
+        self.note_landmarks(state, linux);
+        forget_untranslated(&over_udp([record]), linux);
+        if state.sandboxes.len() > 1 && has_no_rules(&observed) {
+            forget_overlooked(state, linux);
+        }
+        Ok(())
+    }
+
+    /// Removes a sandbox as recorded, its record last, but for its links: they are only set down, and end with their namespace.
+    /// That is the kernel's work, which has time for it: for each link that is removed by its name, the caller would wait until
+    /// every processor has let go of it. Somebody may hold the namespace for long, another container on its network say, and
+    /// a link that is up would go on to answer beside the next one that has its address.
+    fn unmake(&self, state: &State, record: &SandboxRecord, shared: &Shared, linux: &mut Linux) -> Result<()> {
+        if state.alone {
+            return self.unmake_alone(&record.intent.id);
+        }
+        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        plan::look_into(state, record, &mut scope);
+        let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
+        desired.places.retain(|place, _| observed.places.contains_key(place));
+        let own = Place::Named(names::sandbox_namespace(&record.intent.id));
+        let mut ops = Vec::new();
+        // Its routes and rules go with it. Its addresses may soon be another's, who must be the only one to answer.
+        if let Some(space) = observed.places.get_mut(&own) {
+            let Space { addresses, links, .. } = std::mem::take(space);
+            let values = [(ORPHAN_RETRIES.to_owned(), "1".to_owned())].into();
+            ops.push(Op::SetSysctls { place: own.clone(), values });
+            let remove = |(link, address)| Op::RemoveAddress { place: own.clone(), link, address };
+            ops.extend(addresses.into_iter().map(remove));
+            // The others have an outer end.
+            let shared = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
+            ops.extend(shared.map(|(link, _)| Op::RaiseLink { place: own.clone(), link, up: false }));
+        }
+        ops.extend(diff::diff(&observed, &desired).into_iter().map(|op| match op {
+            Op::RemoveLink { place, link } => Op::RaiseLink { place, link, up: false },
+            other => other,
+        }));
+        apply::down(linux, &ops)?;
+        // A namespace file without a namespace is what a killed connect leaves.
+        netns::remove(&record.sandbox.namespace)?;
+        if matches!(shared, Shared::Known(_)) {
+            self.let_through(state, linux);
+            self.note_landmarks(state, linux);
+            if has_no_rules(&observed) {
+                forget_overlooked(state, linux);
+            }
+        }
+        forget_translated(record, linux);
+        Ok(remove_replaced(&self.paths.sandbox(&record.intent.id))?)
+    }
+
+    /// The same for a sandbox of which there is nothing outside of its namespace.
+    fn unmake_alone(&self, id: &SandboxId) -> Result<()> {
+        netns::remove(&self.paths.namespace(&names::sandbox_namespace(id)))?;
+        Ok(remove_replaced(&self.paths.sandbox(id))?)
+    }
+
+    /// Adds the rules that containers share, planned whole: the host's, and those of bridges. Who is alone
+    /// knows nothing of them.
+    pub(crate) fn plan_host(&self, state: &State, desired: &mut Plan, scope: &mut Scope) {
+        if state.alone {
+            return;
+        }
+        plan::look_at_host_firewall(scope);
+        let host = desired.space(&Place::Host);
+        host.firewall = plan::host_firewall(state);
+        host.firewall_ipv6 = plan::host_firewall_ipv6(state);
+        plan::guard(state, desired);
+    }
+
+    /// Lets our bridges' traffic through a FORWARD policy of drop. That this fails is no reason to
+    /// fail a container: `diagnose` tells.
+    pub(crate) fn let_through(&self, state: &State, linux: &mut Linux) {
+        let networks: Vec<&NetworkDefinition> = state.bridged().collect();
+        let Ok(socket) = linux.socket(&Place::Host, Protocol::Netfilter) else { return };
+        // While it is in use, a network is still defined: so nothing is left over where none with IPv6 is.
+        let has_ipv6 = state.networks.values().any(|network| network.ipv6.is_some());
+        for family in Family::ALL.into_iter().filter(|family| *family == Family::Ipv4 || has_ipv6) {
+            let has_it = |network: &&&NetworkDefinition| family == Family::Ipv4 || network.ipv6.is_some();
+            let bridges: Vec<String> =
+                networks.iter().filter(has_it).map(|network| plan::bridge_name(network)).collect();
+            if let Err(failure) = foreign::let_through(socket, family, &bridges) {
+                tracing::warn!(%failure, ?family, "letting containers through the FORWARD chain");
+            }
+        }
+    }
+
+    /// Whether a container may be among the names that this machine has on one of its networks.
+    fn may_be_named(&self, state: &State, record: &SandboxRecord) -> bool {
+        record.sandbox.endpoints.iter().any(|leg| match leg.overlay {
+            true => self.paths.dns_records_here(&leg.network).exists(),
+            false => state.networks.get(&leg.network).is_some_and(NetworkDefinition::has_names),
+        })
+    }
+
+    /// Writes the names that this machine has on every network that one of these records is on.
+    fn write_local_names<'a>(&self, state: &State, records: impl Iterator<Item = &'a SandboxRecord>) -> Result<()> {
+        let legs = records.flat_map(|record| &record.sandbox.endpoints);
+        let touched: BTreeSet<(&NetworkId, bool)> = legs.map(|leg| (&leg.network, leg.overlay)).collect();
+        for (id, is_overlay) in touched {
+            if is_overlay {
+                let path = self.paths.dns_records_here(id);
+                match plan::dns_records::here(state, id) {
+                    Some(names) => records::store(&path, &names)?,
+                    None => remove_replaced(&path)?,
+                }
+            } else if let Some(network) = state.networks.get(id).filter(|network| network.has_names()) {
+                records::store(&self.paths.dns_records(id), &plan::dns_records::local(state, network))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a container's share was added to the shared rules, or taken out. If not, they are not as they should be.
+fn amend(linux: &mut Linux, ops: &[Op]) -> bool {
+    apply::up(linux, ops).inspect_err(|failure| tracing::debug!(%failure, "the shared rules are made whole")).is_ok()
+}
+
+/// Whether the host was seen without our table.
+fn has_no_rules(observed: &Plan) -> bool {
+    observed.places.get(&Place::Host).is_some_and(|host| host.firewall.is_none())
+}
+
+/// Namespaces that others share are only looked into, and stay.
+fn keep_shared(scope: &Scope, desired: &mut Plan) {
+    for (place, _) in scope.iter().filter(|(_, reach)| matches!(reach, Reach::Links { .. })) {
+        desired.space(place);
+    }
+}
+
+fn is_overlay(place: &Place) -> bool {
+    matches!(place, Place::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
+}
+
+/// A container may have led its traffic elsewhere, through a tunnel say: a default route that it has had is not made again, unless
+/// its link is.
+fn leave_way_out(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
+    let own = Place::Named(names::sandbox_namespace(&previous.intent.id));
+    let Some((seen, wanted)) = observed.places.get_mut(&own).zip(desired.places.get(&own)) else { return };
+    for route in wanted.routes.iter().filter(|route| route.destination.prefix_len() == 0) {
+        let leg = previous.sandbox.endpoints.iter().find(|leg| leg.interface == route.link);
+        let led_out = leg.is_some_and(|leg| match route.destination.addr().is_ipv4() {
+            true => leg.default_route,
+            false => leg.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route),
+        });
+        let is_whole = seen.links.get(&route.link).is_some_and(|link| link.up)
+            && wanted.addresses.difference(&seen.addresses).all(|(link, _)| *link != route.link);
+        if led_out && is_whole {
+            seen.routes.retain(|other| other.destination != route.destination);
+            seen.routes.insert(route.clone());
+        }
+    }
+}

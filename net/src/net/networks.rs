@@ -1,0 +1,123 @@
+//! This machine's own networks, where making and removing them concerns the kernel, too.
+//!
+//! Used by `network create` and `network rm`. Invariant: nobody is on a network that goes, or gets other settings.
+
+use skep_common::files::remove_replaced;
+
+use crate::error::{Error, Result};
+use crate::host::firewalld;
+use crate::model::names;
+use crate::model::network::NetworkDefinition;
+use crate::model::{Place, Plan, Scope};
+use crate::net::Net;
+use crate::plan;
+use crate::reconcile::linux::Linux;
+use crate::reconcile::{apply, diff, observe};
+use crate::state::State;
+use crate::state::store::NetworkSpec;
+
+impl Net {
+    /// Makes a local network. One that is called `bridge` and has a subnet, IPv6 or options takes the place of the default bridge.
+    ///
+    /// # Errors
+    /// As [`crate::NetworkStore::create`]; [`Error::NetworkInUse`] for the default bridge.
+    pub fn create_network(&self, spec: &NetworkSpec) -> Result<NetworkDefinition> {
+        if !spec.is_for_default_bridge() {
+            return self.networks.create(spec);
+        }
+        self.at_home(|| {
+            let _lock = self.paths.hold()?;
+            let state = self.state()?;
+            self.networks.replace_default(spec, |before| {
+                require_unused(&state, before)?;
+                self.remove_host_link(&state, &plan::bridge_name(before))
+            })
+        })
+    }
+
+    /// Removes a local network, by name, id or prefix, with its Linux bridge. Returns what it was.
+    ///
+    /// # Errors
+    /// [`Error::NetworkPredefined`], [`Error::NetworkInUse`], [`Error::NetworkNotFound`].
+    pub fn remove_network(&self, name: &str) -> Result<NetworkDefinition> {
+        self.at_home(|| self.remove_network_now(name))
+    }
+
+    fn remove_network_now(&self, name: &str) -> Result<NetworkDefinition> {
+        let lock = self.paths.hold()?;
+        let mut state = self.state()?;
+        let definition = self.networks.get(name)?;
+        if definition.is_predefined() {
+            return Err(Error::NetworkPredefined { name: definition.name, verb: "removed" });
+        }
+        if let Some(user) = state.networks.values().find(|other| other.config_from.as_ref() == Some(&definition.name)) {
+            let users = format!("network {}", user.name);
+            return Err(Error::NetworkInUse { name: definition.name, users });
+        }
+        require_unused(&state, &definition)?;
+        state.networks.remove(&definition.id);
+        if let Some(link) = link_of(&state, &definition) {
+            self.remove_host_link(&state, &link)?;
+        }
+        self.networks.forget(&definition.id)?;
+        remove_replaced(&self.paths.dns_records(&definition.id))?;
+        drop(lock);
+        // A name of the user's choice may come again, and its zone be his choice, too.
+        if let Some(bridge) = definition.bridge.as_ref().filter(|name| **name == names::bridge(&definition.id)) {
+            firewalld::forget(bridge);
+        }
+        Ok(definition)
+    }
+
+    /// Removes the bridges and VLAN links of all local networks from the host, and takes the bridges out of firewalld's zone. The
+    /// networks stay defined, and get their links back when a container joins. No container may be running.
+    ///
+    /// # Errors
+    /// [`Error::NetworkInUse`], or the kernel refuses.
+    pub fn remove_host_links(&self) -> Result<()> {
+        let lock = self.paths.hold()?;
+        let mut state = self.state()?;
+        state.networks.values().try_for_each(|network| require_unused(&state, network))?;
+        let networks: Vec<NetworkDefinition> = std::mem::take(&mut state.networks).into_values().collect();
+        for link in networks.iter().filter_map(|network| link_of(&state, network)) {
+            self.remove_host_link(&state, &link)?;
+        }
+        drop(lock);
+        let bridges = networks.iter().filter(|network| network.is_bridged()).map(plan::bridge_name);
+        bridges.chain([names::GATEWAY_BRIDGE.to_owned()]).for_each(|bridge| firewalld::forget(&bridge));
+        Ok(())
+    }
+
+    /// Removes from the host what a local network had there.
+    pub(crate) fn remove_host_link(&self, state: &State, link: &str) -> Result<()> {
+        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        plan::look_at(&mut scope, &Place::Host, link);
+        self.plan_host(state, &mut desired, &mut scope);
+        let mut linux = Linux::new(&self.paths);
+        let observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
+        apply::down(&mut linux, &diff::diff(&observed, &desired))?;
+        self.let_through(state, &mut linux);
+        Ok(())
+    }
+}
+
+fn require_unused(state: &State, network: &NetworkDefinition) -> Result<()> {
+    if network.config_only || !state.in_use(network) {
+        return Ok(());
+    }
+    let records = state.records();
+    let on_it = records.filter(|record| record.sandbox.endpoints.iter().any(|leg| leg.network == network.id));
+    let mut users: Vec<&str> = on_it.map(|record| record.intent.name.as_str()).collect();
+    if users.is_empty() {
+        users.push(names::INGRESS_SANDBOX);
+    }
+    Err(Error::NetworkInUse { name: network.name.clone(), users: users.join(", ") })
+}
+
+/// The link of the host that goes with a network which is not in the state any more: its bridge, or a VLAN that nobody else has.
+fn link_of(state: &State, gone: &NetworkDefinition) -> Option<String> {
+    let Some(parent) = &gone.parent else { return gone.is_bridged().then(|| plan::bridge_name(gone)) };
+    let is_shared =
+        state.networks.values().filter_map(|network| network.parent.as_ref()).any(|it| it.link == parent.link);
+    gone.vlan.as_ref().filter(|_| !is_shared).map(|_| parent.link.clone())
+}

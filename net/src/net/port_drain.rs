@@ -1,0 +1,38 @@
+//! A container that is about to stop: its published ports take nobody new, and who is connected may go on.
+//!
+//! Used by the swarm's agent. Invariant: the container's record says so before the rules do, so that whoever makes them next
+//! leaves the ports closed, and gives them to nobody else.
+
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::files;
+use crate::model::ids::SandboxId;
+use crate::model::{Plan, Scope};
+use crate::net::Net;
+use crate::reconcile::diff;
+use crate::reconcile::linux::Linux;
+use crate::reconcile::{apply, observe};
+
+impl Net {
+    /// Leads nobody new to a container's published ports, until it is connected again. Nothing there is fine.
+    ///
+    /// # Errors
+    /// When the records or the kernel's rules cannot be changed.
+    pub fn close_ports(&self, id: &SandboxId) -> Result<()> {
+        self.at_home(|| self.close_ports_now(id))
+    }
+
+    fn close_ports_now(&self, id: &SandboxId) -> Result<()> {
+        let _lock = self.paths.hold()?;
+        let mut state = self.state()?;
+        let Some(record) = state.sandboxes.get_mut(id).map(Arc::make_mut) else { return Ok(()) };
+        record.closed = true;
+        files::store_volatile(&self.paths.sandbox(id), record)?;
+        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        self.plan_host(&state, &mut desired, &mut scope);
+        let mut linux = Linux::new(&self.paths);
+        let observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
+        apply::up(&mut linux, &diff::diff(&observed, &desired))
+    }
+}

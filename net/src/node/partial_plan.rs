@@ -1,0 +1,185 @@
+//! What a change of backends and services concerns, and nothing else: so it is planned at the cost of the change. Pure.
+//!
+//! What is planned for one service follows from nothing of another. So the few that change are planned as they were and as they
+//! are to be, as if there were no others, and what tells the two plans apart is what tells the whole ones apart. Property
+//! (tested): its operations reach the whole plan. Where a change is more than that, there is no excerpt, or no operations.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use skep_common::PortProtocol;
+use skep_common::keyed_map::{Difference, Keyed};
+
+use super::record::RecordChanges;
+use super::udp_conntrack;
+use crate::model::endpoints::Endpoints;
+use crate::model::ids::NetworkId;
+use crate::model::intent::{NodeIntent, OverlayEndpoint, ServiceIntent, ServiceKey};
+use crate::model::op::Op;
+use crate::model::{Place, Plan};
+use crate::plan;
+use crate::reconcile::diff;
+use crate::state::{NodeRecord, State};
+
+/// Of two states, what is concerned by that in which they differ.
+#[derive(Debug)]
+pub(crate) struct Excerpt {
+    pub(crate) before: State,
+    pub(crate) after: State,
+    /// The overlays on which something differs.
+    pub(crate) networks: BTreeSet<NetworkId>,
+    /// The endpoints and services that differ, as they are now.
+    pub(super) changes: RecordChanges,
+}
+
+impl Excerpt {
+    /// Of two states whose intents have no strays; `None` unless only containers, endpoints and services differ.
+    pub(crate) fn of(before: &State, after: &State) -> Option<Self> {
+        let (old, new) = before.node.as_deref().zip(after.node.as_deref())?;
+        if before.kernel != after.kernel || before.gateway_bridge() != after.gateway_bridge() || !old.has_frame_of(new)
+        {
+            return None;
+        }
+        let changed: Vec<_> = new.intent.endpoints.since(&old.intent.endpoints).collect();
+        let either = || changed.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|endpoint| &***endpoint);
+        let listed: Vec<_> = new.intent.services.since(&old.intent.services).collect();
+        let services: BTreeSet<ServiceKey> = either()
+            .chain(of_other_containers(before, after, &new.intent))
+            .filter_map(|endpoint| Some((endpoint.network.clone(), endpoint.service.clone()?)))
+            .chain(listed.iter().filter_map(|(old, new)| Some(old.or(*new)?.key())))
+            .collect();
+        let unchanged = beside(&new.intent, &services, either());
+        let side = |state: &State, record: &NodeRecord, own: Vec<&Arc<OverlayEndpoint>>| {
+            let mut endpoints = unchanged.clone();
+            endpoints.extend(own.into_iter().cloned());
+            State { node: Some(Arc::new(with_only(record, &services, endpoints))), ..state.clone() }
+        };
+        let networks = either().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
+        let amendment =
+            |(old, new): &Difference<'_, OverlayEndpoint>| old.or(*new).map(|endpoint| (endpoint.key(), new.cloned()));
+        let marked = |(before, now): &Difference<'_, ServiceIntent>| {
+            let marked = now.and_then(|service| Some((Arc::clone(service), new.mark(service)?)));
+            before.or(*now).map(|service| (service.key(), marked))
+        };
+        Some(Self {
+            before: side(before, old, changed.iter().filter_map(|(old, _)| *old).collect()),
+            after: side(after, new, changed.iter().filter_map(|(_, new)| *new).collect()),
+            networks: networks.cloned().collect(),
+            changes: RecordChanges {
+                entries: changed.iter().filter_map(amendment).collect(),
+                others: listed.iter().filter_map(marked).collect(),
+            },
+        })
+    }
+
+    /// What has to be done; `None` where something changes that services have in common, of which it is not known here whether
+    /// others still need it.
+    pub(crate) fn operations(&self) -> Option<Vec<Op>> {
+        // Containers bring the host's rules up to date as they come and go, and leave the balancers as they are.
+        let at_host = State { node: self.before.node.clone(), ..self.after.clone() };
+        let ops = diff::diff(&self.plan(&self.before, &at_host), &self.plan(&self.after, &self.after));
+        ops.into_iter().map(of_single_services).collect()
+    }
+
+    fn plan(&self, of_overlays: &State, of_host: &State) -> Plan {
+        let mut plan = plan::overlays(of_overlays, &self.networks);
+        let host = plan.space(&Place::Host);
+        (host.firewall, host.firewall_ipv6) = (plan::host_firewall(of_host), plan::host_firewall_ipv6(of_host));
+        plan
+    }
+
+    /// The backends that may have connections and are gone, or get nothing new.
+    pub(crate) fn lost_endpoints(&self) -> Vec<OverlayEndpoint> {
+        let both = self.before.node.iter().zip(&self.after.node);
+        let lost = both.flat_map(|(before, after)| before.intent.lost_endpoints(&after.intent));
+        lost.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
+    }
+
+    /// Whether one of these services has a port over UDP on the mesh. Only their senders are held to a way by the host.
+    pub(super) fn publishes_udp(&self) -> bool {
+        self.after.node.iter().any(|node| !node.intent.services.published(PortProtocol::Udp).is_empty())
+    }
+
+    /// Where senders over UDP may be misled afterwards.
+    pub(super) fn misleading(&self) -> BTreeSet<Place> {
+        let both = self.before.node.iter().zip(&self.after.node);
+        both.flat_map(|(before, after)| udp_conntrack::misleading(&before.intent, &after.intent)).collect()
+    }
+}
+
+/// The endpoints of containers that have come, gone or changed: whether the host leads to one by itself depends on that.
+fn of_other_containers<'a>(
+    before: &'a State,
+    after: &'a State,
+    intent: &'a NodeIntent,
+) -> impl Iterator<Item = &'a OverlayEndpoint> {
+    let only_in = |one: &'a State, other: &'a State| {
+        one.sandboxes
+            .iter()
+            .filter(|(id, record)| other.sandboxes.get(*id) != Some(*record))
+            .map(|(_, record)| &**record)
+    };
+    let legs = only_in(before, after).chain(only_in(after, before)).flat_map(|record| &record.sandbox.endpoints);
+    legs.filter_map(|leg| intent.endpoint(&leg.network, leg.address.addr()))
+}
+
+/// The endpoints that have not `changed` and belong in the excerpt: the other tasks of these services, and of each other node of
+/// which something has changed one that stays, for frames are taken from a node as long as it has any.
+fn beside<'a>(
+    intent: &NodeIntent,
+    services: &BTreeSet<ServiceKey>,
+    changed: impl Iterator<Item = &'a OverlayEndpoint>,
+) -> Endpoints {
+    let (keys, mut nodes): (BTreeSet<_>, BTreeSet<Ipv4Addr>) =
+        changed.map(|endpoint| (endpoint.key(), endpoint.node_address)).unzip();
+    nodes.remove(&intent.data_path_address);
+    let stays = |endpoint: &&Arc<OverlayEndpoint>| !keys.contains(&endpoint.key());
+    let tasks = services.iter().flat_map(|(network, service)| intent.endpoints.of(network, Some(service)));
+    let mut kept: Endpoints = tasks.filter(stays).cloned().collect();
+    for task in kept.iter() {
+        nodes.remove(&task.node_address);
+    }
+    // Nearly every node has a balancer, and those are few.
+    let balancers = intent.networks.iter().flat_map(|network| intent.endpoints.of(&network.id, None));
+    for endpoint in balancers.chain(intent.endpoints.iter()) {
+        if nodes.is_empty() {
+            break;
+        }
+        if nodes.contains(&endpoint.node_address) && stays(&endpoint) {
+            nodes.remove(&endpoint.node_address);
+            kept.insert(Arc::clone(endpoint));
+        }
+    }
+    kept
+}
+
+/// The record with these services and endpoints alone.
+fn with_only(record: &NodeRecord, services: &BTreeSet<ServiceKey>, endpoints: Endpoints) -> NodeRecord {
+    let services = services.iter().filter_map(|key| record.intent.services.get(key));
+    let intent = NodeIntent { services: services.cloned().collect(), endpoints, ..record.intent.frame() };
+    let marks = intent.services.iter().filter_map(|service| record.mark_entry(service)).collect();
+    NodeRecord { intent, marks, mesh_entries: record.mesh_entries.clone(), ..*record }
+}
+
+/// The operation as it is carried out among all other services, if it leaves alone what they have.
+fn of_single_services(op: Op) -> Option<Op> {
+    match op {
+        Op::SetFirewall { place, ruleset, before } => {
+            let before = before.filter(|before| before.has_frame_of(&ruleset))?;
+            Some(Op::AmendFirewall { place, before, ruleset, digest: None })
+        }
+        Op::AddAddress { .. }
+        | Op::RemoveAddress { .. }
+        | Op::SetNeighbour { .. }
+        | Op::RemoveNeighbour { .. }
+        | Op::SetForwarding { .. }
+        | Op::RemoveForwarding { .. }
+        | Op::AddService { .. }
+        | Op::RemoveService { .. }
+        | Op::SetBalance { .. }
+        | Op::SetBackend { .. }
+        | Op::RemoveBackend { .. } => Some(op),
+        _ => None,
+    }
+}

@@ -1,0 +1,117 @@
+//! Senders over UDP who are not led where they should be. The kernel leads each datagram as it led the first from that port, for as
+//! long as they keep coming: also to nobody, where a service had no task then, and to a service that has the port or the address no more.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use skep_common::PortProtocol;
+
+use crate::kernel::nft::conntrack::Connection;
+use crate::model::Place;
+use crate::model::intent::{NodeIntent, OverlayIntent, PublishedPort, ServiceIntent};
+use crate::model::results::Endpoint;
+use crate::plan;
+use crate::reconcile::linux::Linux;
+use crate::state::{NodeRecord, State};
+
+/// A port, the one address of the machine at which it is, and whether its senders appear as the balancer.
+type Port = (u16, Option<IpAddr>, bool);
+
+/// The ports that a service publishes over UDP.
+fn ports(service: &ServiceIntent) -> impl Iterator<Item = Port> {
+    let over_udp = service.ports.iter().filter(|port| port.protocol == PortProtocol::Udp);
+    over_udp.map(|port| (port.published, port.host_ip, port.masquerade))
+}
+
+/// Whether an intent has a task for a service's senders.
+fn is_served(intent: &NodeIntent, service: &ServiceIntent) -> bool {
+    intent.service(&service.network, &service.id).is_some()
+        && intent.endpoints.of(&service.network, Some(&service.id)).any(|task| task.serving)
+}
+
+/// Where a change may leave senders misled. The intents need not have more than the services that it concerns.
+pub(super) fn misleading(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<Place> {
+    let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<Port> {
+        intent.service(&service.network, &service.id).into_iter().flat_map(|service| ports(service)).collect()
+    };
+    let mut places = BTreeSet::new();
+    for service in before.services.iter().chain(after.services.iter()) {
+        let Some(network) = after.networks.iter().find(|network| network.id == service.network) else { continue };
+        let (had, has) = (published(before, service), published(after, service));
+        let takes_any = !network.ingress || !has.is_empty();
+        let moves = after.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
+        if had != has || moves || takes_any && is_served(after, service) && !is_served(before, service) {
+            places.insert(plan::balancer_place(network));
+        }
+        if !had.is_subset(&has) {
+            places.insert(Place::Host);
+        }
+    }
+    places
+}
+
+/// Has the kernel see them as new, in these places.
+pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>, linux: &mut Linux) {
+    let mesh = [node.ingress_gateway_address.map(IpAddr::from), state.mesh_ipv6_address().map(IpAddr::from)];
+    for network in node.intent.networks.iter().filter(|network| network.lb_address.is_some()) {
+        let place = plan::balancer_place(network);
+        if places.contains(&place) {
+            let masked = plan::masked_sources(state, network);
+            linux.forget(&place, |connection| {
+                let is_by_port = mesh.contains(&Some(connection.destination));
+                let is_masked = masked.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(&connection.source)));
+                let has_way = |service: &ServiceIntent| match is_by_port {
+                    true => ports(service).any(|(port, _, masks)| {
+                        let appears_so = (masks || is_masked) == (connection.source != connection.answered_to);
+                        port == connection.destination_port && appears_so
+                    }),
+                    false => service.vip == network.ipv4_of(connection.destination),
+                };
+                connection.is_udp()
+                    && match connection.is_led_on() {
+                        true => !service_of(&node.intent, network, connection).is_some_and(has_way),
+                        false => !connection.is_answered,
+                    }
+            });
+        }
+    }
+    if places.contains(&Place::Host) && node.ingress_gateway_address.is_some() {
+        let published: BTreeSet<Port> = node.intent.services.iter().flat_map(|service| ports(service)).collect();
+        linux.forget(&Place::Host, |connection| {
+            let any: IpAddr = if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
+            let is_open = |masked| {
+                let is_at = |address| published.contains(&(connection.destination_port, address, masked));
+                [None, Some(any), Some(connection.destination)].into_iter().any(is_at)
+            };
+            connection.is_udp()
+                && connection.is_led_on()
+                && !is_open(false)
+                && if mesh.contains(&Some(connection.answered_by)) {
+                    !is_open(true)
+                } else {
+                    is_near(state, connection)
+                }
+        });
+    }
+}
+
+/// Whether the host has led a connection to a task of its own by a port of the mesh.
+fn is_near(state: &State, connection: &Connection) -> bool {
+    let is_asked =
+        |port: &PublishedPort| port.protocol == PortProtocol::Udp && port.published == connection.destination_port;
+    let answers = |leg: &Endpoint| leg.addresses().any(|address| address == connection.answered_by);
+    state.records().any(|record| {
+        record.intent.endpoints.iter().flat_map(|leg| &leg.published).any(is_asked)
+            && record.sandbox.endpoints.iter().any(answers)
+    })
+}
+
+/// Whose backend a connection leads to.
+fn service_of<'a>(
+    intent: &'a NodeIntent,
+    network: &OverlayIntent,
+    connection: &Connection,
+) -> Option<&'a ServiceIntent> {
+    let backend = intent.endpoint(&network.id, network.ipv4_of(connection.answered_by)?)?;
+    intent.service(&network.id, backend.service.as_ref()?).map(AsRef::as_ref)
+}

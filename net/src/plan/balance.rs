@@ -1,0 +1,352 @@
+//! Load balancing: two ways to do the same, behind one trait.
+//!
+//! Used by plan, in the namespaces that hold virtual addresses. Both spread new connections to a
+//! virtual address (any port), or to a published port, over the serving backends; both
+//! make them appear to come from the balancer's own address where answers would not come back through it otherwise;
+//! both let a backend that stopped serving keep the connections it has. Some connections are balanced by nftables on every
+//! kernel: `IpvsBalancer` says which, and why.
+
+use crate::model::intent::SLOTS;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use skep_common::PortProtocol;
+
+use crate::kernel::nft::{Chain, Data, E, Hook, Key, Map, Rule, TimeOut};
+use crate::model::intent::Balance;
+use crate::model::ipv6;
+use crate::model::names::Digest;
+use crate::model::results::Backend;
+use crate::model::ruleset;
+use crate::model::ruleset::Ruleset;
+use crate::model::ruleset::{Value, Verdict, rule};
+use crate::model::{Family, Firewall, Space};
+use crate::plan::{TRANSPORTS, transports_set};
+
+/// How a table of rules writes the balanced addresses, which are kept as those of IPv4.
+#[derive(Debug, Clone, Copy)]
+enum Notation {
+    Ipv4,
+    /// Those that go with them in this subnet.
+    Ipv6(Ipv6Net),
+}
+
+impl Notation {
+    fn family(self) -> Family {
+        match self {
+            Self::Ipv4 => Family::Ipv4,
+            Self::Ipv6(_) => Family::Ipv6,
+        }
+    }
+
+    fn of(self, address: Ipv4Addr) -> IpAddr {
+        match self {
+            Self::Ipv4 => address.into(),
+            Self::Ipv6(subnet) => ipv6::beside(subnet, address).into(),
+        }
+    }
+
+    fn key(self) -> Key {
+        match self {
+            Self::Ipv4 => Key::Address,
+            Self::Ipv6(_) => Key::Ipv6Address,
+        }
+    }
+
+    fn data(self) -> Data {
+        match self {
+            Self::Ipv4 => Data::Address,
+            Self::Ipv6(_) => Data::Ipv6Address,
+        }
+    }
+}
+
+/// What one namespace balances.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Balancing {
+    /// Those of the network.
+    pub(crate) subnets: Vec<Ipv4Net>,
+    /// The address connections appear to come from.
+    pub(crate) own: Ipv4Addr,
+    /// The link over which published ports arrive, if they do.
+    pub(crate) entry: Option<String>,
+    /// The networks of clients that appear to come from `own`; `None`: all do.
+    pub(crate) masked: Option<Vec<IpNet>>,
+    pub(crate) services: Vec<Virtual>,
+    /// Whether this kernel's IPVS keeps a client waiting who takes a port again.
+    pub(crate) delays_reuse: bool,
+}
+
+/// A virtual service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Virtual {
+    pub(crate) mark: u32,
+    pub(crate) vip: Option<Ipv4Addr>,
+    pub(crate) balance: Balance,
+    /// How long a connection without traffic keeps its backend; `None`: as long as the kernel has it.
+    pub(crate) idle_seconds: Option<u32>,
+    pub(crate) ports: BTreeSet<(PortProtocol, u16)>,
+    /// Those of them at which all clients appear to come from the balancer.
+    pub(crate) masked: BTreeSet<(PortProtocol, u16)>,
+    /// Backends by weight: 1 serving, 0 draining.
+    pub(crate) backends: BTreeMap<Ipv4Addr, u32>,
+}
+
+/// A way to balance.
+pub(crate) trait LoadBalancer {
+    /// Adds to a namespace what makes it balance.
+    fn arrange(&self, balancing: &Balancing, space: &mut Space);
+}
+
+/// The load balancer for a back end.
+pub(crate) fn load_balancer(backend: Backend) -> &'static dyn LoadBalancer {
+    match backend {
+        Backend::Ipvs => &IpvsBalancer,
+        Backend::Nftables => &NftablesBalancer,
+    }
+}
+
+const MASKED: &str = "masked";
+const BACKENDS: &str = "backends";
+const CHOOSE: &str = "choose";
+
+/// The maps that lead to services.
+#[derive(Clone, Copy)]
+struct Entries {
+    /// From virtual addresses.
+    addresses: &'static str,
+    /// From published ports.
+    ports: &'static str,
+}
+
+const TO_CHAINS: Entries = Entries { addresses: "addresses", ports: "ports" };
+const TO_MARKS: Entries = Entries { addresses: "marked-addresses", ports: "marked-ports" };
+
+/// Marks packets for IPVS, and has the others balanced as [`NftablesBalancer`] does: UDP, whose senders IPVS leads to their backend
+/// until that is gone; services with a time-out, as it has one for all; and those that keep a client at his backend, for whom it would
+/// choose another than nodes without it. Where it delays clients, it gets only what rules cannot do. Both know all services,
+/// so that connections outlast a service's move from one to the other.
+struct IpvsBalancer;
+
+impl LoadBalancer for IpvsBalancer {
+    fn arrange(&self, balancing: &Balancing, space: &mut Space) {
+        let mark = |service: &Virtual| Value::Octets(service.mark.to_ne_bytes().to_vec());
+        let is_marked = |service: &Virtual| match service.balance {
+            _ if service.idle_seconds.is_some() => false,
+            Balance::Source => false,
+            Balance::RoundRobin => !balancing.delays_reuse,
+            Balance::LeastConnections => true,
+        };
+        // Only a connection's first packet meets the rules of NAT, and it still has its mark then.
+        let mut ruleset = translating(balancing, Notation::Ipv4, Some(ruleset::marked));
+        ruleset.maps.extend(entries(balancing, TO_MARKS, Notation::Ipv4, Data::Mark, mark, is_marked));
+        let set = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { word: 0 }];
+        let mut rules = vec![rule([ruleset::protocol(PortProtocol::Udp), ruleset::accept()])];
+        rules.extend(look_up(balancing, TO_MARKS, Family::Ipv4, set));
+        ruleset.chains.push(Chain::base("mark", "filter", Hook::Prerouting, -150, rules));
+        space.firewall = Some(Firewall::new(ruleset));
+        space.services = balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
+        let balance = |service: &Virtual| if is_marked(service) { service.balance } else { Balance::RoundRobin };
+        space.balances = balancing.services.iter().map(|service| (service.mark, balance(service))).collect();
+        // Without `conn_reuse_mode`, who takes a port again goes where he went before, also to a backend that is to get nobody.
+        for name in ["conntrack", "conn_reuse_mode", "expire_nodest_conn", "expire_quiescent_template"] {
+            space.sysctls.insert(format!("net/ipv4/vs/{name}"), "1".to_owned());
+        }
+    }
+}
+
+/// Translates destinations by a counter that goes round the backends, or by who asks.
+struct NftablesBalancer;
+
+impl LoadBalancer for NftablesBalancer {
+    fn arrange(&self, balancing: &Balancing, space: &mut Space) {
+        space.firewall = Some(Firewall::new(translating(balancing, Notation::Ipv4, None)));
+    }
+}
+
+/// Balances the IPv6 addresses that go with those of IPv4: by nftables on every kernel, as one way is enough for both.
+pub(crate) fn arrange_ipv6(balancing: &Balancing, subnet: Ipv6Net, space: &mut Space) {
+    space.firewall_ipv6 = Some(Firewall::new(translating(balancing, Notation::Ipv6(subnet), None)));
+}
+
+/// The rules that choose a backend for each connection, but for those that go `by_ipvs`, and lead it there and back.
+fn translating(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
+    let mut maps = vec![transports_set()];
+    let mut chains = enter(balancing, notation, by_ipvs, &mut maps);
+    let mut balanced = Vec::from_iter(by_ipvs);
+    balanced.push(ruleset::translated);
+    let leave = leave(balancing, notation, &balanced, &mut maps);
+    chains.push(Chain::base("leave", "nat", Hook::Postrouting, 100, leave));
+    Ruleset { layer: notation.family().into(), maps, chains }
+}
+
+/// The chains that choose a backend for each connection, and lead it there.
+///
+/// A service's chain only marks the connection with one of its slots, and one map has the backends of all slots. With a map for
+/// each service the kernel would, for each change, look through all maps for a name, and check all chains again
+/// (`nf_tables_newrule` in net/netfilter/nf_tables_api.c: it does so for any rule that looks something up or translates).
+fn enter(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule>, maps: &mut Vec<Map>) -> Vec<Chain> {
+    let family = notation.family();
+    let jump = |service: &Virtual| Value::Verdict(Verdict::Goto(chain_name(service)));
+    let is_served = |service: &Virtual| !serving(service).is_empty();
+    maps.extend(entries(balancing, TO_CHAINS, notation, Data::Verdict, jump, is_served));
+    let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], notation.data()));
+    for service in balancing.services.iter().filter(|service| is_served(service)) {
+        let by_source = service.balance == Balance::Source;
+        let backends = if by_source { places(&serving(service)) } else { serving(service) };
+        let (offset, modulus) = (service.mark * SLOTS, u32::try_from(backends.len()).unwrap_or(SLOTS).min(SLOTS));
+        for (slot, backend) in (0..modulus).zip(&backends) {
+            let backend = Value::Octets(ruleset::octets(notation.of(*backend)));
+            slots.elements.push(((offset + slot).to_ne_bytes().to_vec(), backend));
+        }
+        let choose = match by_source {
+            true => vec![ruleset::load_source(family), E::Hash { words: ruleset::words(family), modulus, offset }],
+            false => vec![E::NumberGenerator { modulus, offset }],
+        };
+        let mut rules = time_outs(service);
+        rules.push(rule([choose, vec![E::SetConnectionMark { word: 0 }]]));
+        chains.push(Chain::plain(chain_name(service), rules));
+    }
+    maps.push(slots);
+    let vmap = |map: &str| vec![E::VerdictMap { map: map.to_owned() }];
+    chains.push(Chain::plain(CHOOSE.to_owned(), look_up(balancing, TO_CHAINS, family, vmap)));
+    let slot = || vec![ruleset::load_connection_mark()];
+    let lead = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
+    // A packet may meet the rules from before a change and the map from after it: where its slot is gone, it takes the first.
+    let first = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
+    let mut enter = Vec::from_iter(by_ipvs.map(|by_ipvs| rule([by_ipvs(), ruleset::accept()])));
+    enter.push(vec![E::Verdict(Verdict::Jump(CHOOSE.to_owned()))]);
+    enter.extend([rule([slot(), lead()]), rule([slot(), first, lead()])]);
+    chains.push(Chain::base("enter", "nat", Hook::Prerouting, -100, enter));
+    chains
+}
+
+/// Of SCTP, kernels need not know connections.
+fn time_outs(service: &Virtual) -> Vec<Rule> {
+    let of = |seconds| [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| TimeOut { protocol, seconds });
+    let all = service.idle_seconds.into_iter().flat_map(of);
+    all.map(|time_out| vec![E::SetTimeOut(time_out)]).collect()
+}
+
+/// Whose connections, of those that are balanced, leave with the balancer's own address.
+fn leave(balancing: &Balancing, notation: Notation, balanced: &[fn() -> Rule], maps: &mut Vec<Map>) -> Vec<Rule> {
+    let subnets: Vec<IpNet> = match notation {
+        Notation::Ipv4 => balancing.subnets.iter().copied().map(IpNet::from).collect(),
+        Notation::Ipv6(subnet) => vec![subnet.into()],
+    };
+    let own = notation.of(balancing.own);
+    let masked = |who: Rule| {
+        let each = subnets.iter().flat_map(|subnet| balanced.iter().map(move |balanced| (*subnet, balanced())));
+        each.map(|(subnet, balanced)| rule([ruleset::destination(subnet), who.clone(), balanced, ruleset::snat(own)]))
+            .collect::<Vec<Rule>>()
+    };
+    let Some(networks) = &balancing.masked else { return masked(Vec::new()) };
+    let networks = networks.iter().filter(|network| Family::of(network.network()) == notation.family());
+    let mut rules: Vec<Rule> = networks.flat_map(|network| masked(ruleset::source(*network))).collect();
+    let mut ports = Map::new(MASKED, &[Key::Protocol, Key::Port], Data::None);
+    for (protocol, port) in balancing.services.iter().flat_map(|service| &service.masked) {
+        ports.elements.push((ruleset::port_key(*protocol, *port), Value::None));
+    }
+    if !ports.elements.is_empty() {
+        maps.push(ports);
+        let by_port =
+            vec![ruleset::load_protocol(0), ruleset::load_destination_port(1), E::InSet { set: MASKED.to_owned() }];
+        rules.extend(masked(by_port));
+    }
+    rules
+}
+
+fn serving(service: &Virtual) -> Vec<Ipv4Addr> {
+    service.backends.iter().filter(|(_, weight)| **weight > 0).map(|(backend, _)| *backend).collect()
+}
+
+/// What clients are divided into, so that each part can keep its backend while others come and go.
+const PLACES: u32 = 256;
+
+/// The backend of each part: of all that serve, the one that this part likes best, on every node.
+fn places(backends: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
+    let liking = |place: u32, backend: &Ipv4Addr| Digest::mixed(&(place, backend.octets()));
+    (0..PLACES).filter_map(|place| backends.iter().copied().max_by_key(|backend| liking(place, backend))).collect()
+}
+
+fn chain_name(service: &Virtual) -> String {
+    format!("service-{:x}", service.mark)
+}
+
+/// The maps from virtual addresses and from published ports to some of the services.
+fn entries(
+    balancing: &Balancing,
+    names: Entries,
+    notation: Notation,
+    data: Data,
+    value: impl Fn(&Virtual) -> Value,
+    included: impl Fn(&Virtual) -> bool,
+) -> Vec<Map> {
+    let mut addresses = Map::new(names.addresses, &[notation.key()], data);
+    let mut ports = Map::new(names.ports, &[Key::Protocol, Key::Port], data);
+    for service in balancing.services.iter().filter(|service| included(service)) {
+        addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(notation.of(vip)), value(service))));
+        for (protocol, port) in &service.ports {
+            ports.elements.push((ruleset::port_key(*protocol, *port), value(service)));
+        }
+    }
+    std::iter::once(addresses).chain(balancing.entry.is_some().then_some(ports)).collect()
+}
+
+/// `meta l4proto @transports`: ping and the like are for the virtual address's holder to answer.
+fn transports() -> Rule {
+    vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }]
+}
+
+/// The rules that find a packet's service in these maps, and do `with` each what is to be done.
+fn look_up(balancing: &Balancing, names: Entries, family: Family, with: impl Fn(&str) -> Rule) -> Vec<Rule> {
+    let mut rules = vec![rule([transports(), vec![ruleset::load_destination(family)], with(names.addresses)])];
+    if let Some(entry) = &balancing.entry {
+        let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
+        rules.push(rule([ruleset::incoming_link(entry, true), port, with(names.ports)]));
+    }
+    rules
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// The rules of a balancer with so many services, each with its backends.
+    pub(crate) fn balancer(services: u32, backends: impl Fn(u32) -> Vec<Ipv4Addr>) -> Ruleset {
+        let services = (0..services).map(|number| Virtual {
+            mark: 0x100 + number,
+            vip: Some(Ipv4Addr::from(0x0a01_0000 + number)),
+            balance: Balance::default(),
+            idle_seconds: None,
+            ports: BTreeSet::new(),
+            masked: BTreeSet::new(),
+            backends: backends(number).into_iter().map(|backend| (backend, 1)).collect(),
+        });
+        let balancing = Balancing {
+            subnets: vec!["10.0.0.0/8".parse().unwrap()],
+            own: Ipv4Addr::new(10, 0, 0, 1),
+            entry: None,
+            masked: None,
+            services: services.collect(),
+            delays_reuse: false,
+        };
+        let mut space = Space::default();
+        NftablesBalancer.arrange(&balancing, &mut space);
+        Ruleset::clone(&space.firewall.unwrap().ruleset.unwrap())
+    }
+
+    #[test]
+    fn a_client_keeps_its_backend_while_others_come_and_go() {
+        let all: Vec<Ipv4Addr> = (1..=10).map(|last| Ipv4Addr::new(10, 0, 0, last)).collect();
+        let (before, after) = (places(&all), places(&all[..9]));
+        assert_eq!((before.len(), after.len(), places(&[]).len()), (256, 256, 0));
+        assert!(before.iter().zip(&after).all(|(old, new)| old == new || *old == all[9]));
+        for backend in &all {
+            let share = before.iter().filter(|chosen| *chosen == backend).count();
+            assert!((10..50).contains(&share), "{backend} has {share} of 256");
+        }
+    }
+}

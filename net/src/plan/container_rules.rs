@@ -1,0 +1,82 @@
+//! A container's share of the rules that all have in common, so that it comes and goes at its own cost, whoever else is there.
+//!
+//! That of most is some elements of the guards' sets. Property (tested): these operations reach the whole plan. Only where another has
+//! asked for the very MAC address that follows from its address, that is unguarded once it has gone, until the agent's next look.
+
+use std::sync::Arc;
+
+use super::guard;
+use super::sandbox::outside;
+use crate::model::op::Op;
+use crate::model::{Place, Plan};
+use crate::state::{SandboxRecord, State};
+
+/// The guards without a container, and with it.
+pub(crate) struct Share {
+    without: Plan,
+    with: Plan,
+}
+
+impl Share {
+    /// `None` where more depends on it. Of the `state`, no container counts; of the `others`, only as many are looked at as it
+    /// takes to find one on each of its bridges.
+    pub(crate) fn of(
+        state: &State,
+        record: &Arc<SandboxRecord>,
+        others: impl Iterator<Item = Arc<SandboxRecord>>,
+    ) -> Option<Self> {
+        let has_own_mac = record.intent.endpoints.iter().any(|leg| leg.mac.is_some());
+        if !record.first || !record.intent.ports.is_empty() || has_own_mac || serves_mesh(state, record) {
+            return None;
+        }
+        let mut few = state.without_containers();
+        let mut others = others.filter(|other| other.intent.id != record.intent.id);
+        for leg in record.sandbox.endpoints.iter().filter(|leg| !leg.overlay) {
+            // A bridge's rules come with the first who is on it.
+            let network = state.networks.get(&leg.network).filter(|network| network.is_bridged())?;
+            while !few.in_use(network) {
+                let other = others.next()?;
+                if other.sandbox.endpoints.iter().any(|theirs| theirs.network == leg.network) {
+                    few.sandboxes.insert(other.intent.id.clone(), other);
+                }
+            }
+        }
+        let without = guards(&few, record);
+        few.sandboxes.insert(record.intent.id.clone(), Arc::clone(record));
+        Some(Self { without, with: guards(&few, record) })
+    }
+
+    /// What it takes for the container to come.
+    pub(crate) fn add(&self) -> Vec<Op> {
+        amendments(&self.without, &self.with)
+    }
+
+    /// What it takes for it to go.
+    pub(crate) fn remove(&self) -> Vec<Op> {
+        amendments(&self.with, &self.without)
+    }
+}
+
+/// Whether the host may lead clients to it by itself.
+fn serves_mesh(state: &State, record: &SandboxRecord) -> bool {
+    state.node.as_ref().is_some_and(|node| node.mesh_leg(record).is_some_and(|leg| node.serves(leg)))
+}
+
+/// Those of the bridges that a container is on.
+fn guards(state: &State, record: &SandboxRecord) -> Plan {
+    let mut plan = Plan::default();
+    for leg in &record.sandbox.endpoints {
+        plan.space(&outside(state, leg));
+    }
+    guard(state, &mut plan);
+    plan
+}
+
+fn amendments(from: &Plan, to: &Plan) -> Vec<Op> {
+    let rules = |plan: &Plan, place| plan.places.get(place)?.guard.as_ref()?.ruleset.clone();
+    let amend = |place| {
+        let (before, ruleset) = rules(from, place).zip(rules(to, place))?;
+        Some(Op::AmendFirewall { place: Place::clone(place), before, ruleset, digest: None })
+    };
+    to.places.keys().filter_map(amend).collect()
+}

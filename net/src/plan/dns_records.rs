@@ -1,0 +1,92 @@
+//! Which names a network knows: the content of its DNS record file.
+
+use std::net::Ipv4Addr;
+
+use ipnet::{IpNet, Ipv6Net};
+
+use super::Residents;
+use crate::dns::records::RecordFile;
+use crate::model::ids::NetworkId;
+use crate::model::intent::OverlayIntent;
+use crate::model::ipv6;
+use crate::model::network::NetworkDefinition;
+use crate::model::results::Endpoint;
+use crate::model::services::Services;
+use crate::state::State;
+
+/// Containers of a user-defined bridge network by their names and aliases.
+pub(crate) fn local(state: &State, network: &NetworkDefinition) -> RecordFile {
+    let mut file = RecordFile::new(&network.name);
+    if !network.has_names() {
+        return file;
+    }
+    file.subnets = subnets(network);
+    add_containers(&mut file, state, |leg| leg.network == network.id);
+    file
+}
+
+/// This machine's single containers on an overlay, if it has any. Whether a task is to be found, only the managers know.
+pub(crate) fn here(state: &State, network: &NetworkId) -> Option<RecordFile> {
+    let node = state.node.as_ref()?;
+    let mut file = RecordFile::new(&node.overlay(network)?.name);
+    // A single one may be unheard of; a task is known before it is started.
+    let is_single =
+        |leg: &Endpoint| node.intent.endpoint(network, leg.address.addr()).is_none_or(|it| it.service.is_none());
+    add_containers(&mut file, state, |leg| leg.network == *network && is_single(leg));
+    (!file.records.is_empty()).then_some(file)
+}
+
+fn add_containers(file: &mut RecordFile, state: &State, is_meant: impl Fn(&Endpoint) -> bool) {
+    for record in state.records() {
+        for leg in record.sandbox.endpoints.iter().filter(|leg| is_meant(leg)) {
+            let names = || std::iter::once(&record.intent.name).chain(&leg.aliases);
+            leg.addresses().for_each(|address| file.add_names(names(), address));
+        }
+    }
+}
+
+/// Those of a network's subnets that are this machine's alone: on a link of the host, others may know who has an address.
+pub(crate) fn subnets(network: &NetworkDefinition) -> Vec<IpNet> {
+    let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
+    let own = network.subnet.map(IpNet::from).into_iter().chain(ipv6);
+    own.filter(|_| network.parent.is_none()).collect()
+}
+
+/// Services and tasks of an overlay. The mesh's network has no names: it is not for talking.
+pub(crate) fn overlay(residents: &Residents<'_>, network: &OverlayIntent, ipv6_subnet: Option<Ipv6Net>) -> RecordFile {
+    let mut file = RecordFile::new(&network.name);
+    file.subnets =
+        network.subnets().map(|(subnet, _)| IpNet::from(subnet)).chain(ipv6_subnet.map(IpNet::from)).collect();
+    file.has_services = true;
+    if network.ingress {
+        return file;
+    }
+    let add = |file: &mut RecordFile, names: &[String], address: Ipv4Addr| {
+        file.add_names(names, address);
+        if let Some(subnet) = ipv6_subnet {
+            file.add_names(names, ipv6::beside(subnet, address));
+        }
+    };
+    for endpoint in residents.endpoints(&network.id).iter().filter(|endpoint| endpoint.serving) {
+        add(&mut file, &endpoint.names, endpoint.address);
+    }
+    for service in residents.services(&network.id) {
+        let names: Vec<String> = std::iter::once(&service.name).chain(&service.aliases).cloned().collect();
+        let of_tasks: Vec<String> = names.iter().map(|name| format!("tasks.{name}")).collect();
+        names.iter().chain(&of_tasks).for_each(|name| file.add_empty(name));
+        for task in residents.tasks(service).iter().filter(|task| task.serving) {
+            of_tasks.chunks(1).for_each(|name| add(&mut file, name, task.address));
+            if service.vip.is_none() {
+                add(&mut file, &names, task.address);
+            }
+        }
+        service.vip.into_iter().for_each(|vip| add(&mut file, &names, vip));
+    }
+    file
+}
+
+/// Whether a name is one that a service on a network has, also while it leads nowhere.
+pub(crate) fn is_of(services: &Services, network: &NetworkId, name: &str) -> bool {
+    let is_own = |name: &str| services.has_name(network, name);
+    is_own(name) || name.strip_prefix("tasks.").is_some_and(is_own)
+}

@@ -1,0 +1,69 @@
+//! Who is on each overlay, found without looking through everybody.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::model::ids::{NetworkId, ServiceId};
+use crate::model::intent::{NodeIntent, OverlayEndpoint, ServiceIntent};
+
+/// The endpoints and services of an intent, by network.
+#[derive(Debug, Default)]
+pub(crate) struct Residents<'a> {
+    endpoints: BTreeMap<&'a NetworkId, Vec<&'a OverlayEndpoint>>,
+    tasks: BTreeMap<&'a NetworkId, BTreeMap<&'a ServiceId, Vec<&'a OverlayEndpoint>>>,
+    services: BTreeMap<&'a NetworkId, Vec<&'a ServiceIntent>>,
+}
+
+impl<'a> Residents<'a> {
+    /// Those of an intent.
+    pub(crate) fn new(intent: &'a NodeIntent) -> Self {
+        Self::of(intent.endpoints.iter().map(Arc::as_ref), intent.services.iter().map(Arc::as_ref))
+    }
+
+    /// Of the services on a network, those that have a task on this node.
+    pub(crate) fn with_tasks_here(intent: &'a NodeIntent, network: &NetworkId) -> Self {
+        let here = intent.endpoints.on(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);
+        let here: BTreeSet<&ServiceId> = here.filter_map(|endpoint| endpoint.service.as_ref()).collect();
+        let tasks = here.iter().flat_map(|service| intent.endpoints.of(network, Some(service)));
+        let services = here.iter().filter_map(|service| intent.service(network, service));
+        Self::of(tasks.map(Arc::as_ref), services.map(Arc::as_ref))
+    }
+
+    fn of(
+        endpoints: impl Iterator<Item = &'a OverlayEndpoint>,
+        services: impl Iterator<Item = &'a ServiceIntent>,
+    ) -> Self {
+        let mut residents = Self::default();
+        for endpoint in endpoints {
+            residents.endpoints.entry(&endpoint.network).or_default().push(endpoint);
+            if let Some(service) = &endpoint.service {
+                residents.tasks.entry(&endpoint.network).or_default().entry(service).or_default().push(endpoint);
+            }
+        }
+        for service in services {
+            residents.services.entry(&service.network).or_default().push(service);
+        }
+        residents
+    }
+
+    /// Everybody on a network.
+    pub(crate) fn endpoints(&self, network: &NetworkId) -> &[&'a OverlayEndpoint] {
+        self.endpoints.get(network).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// A service's tasks on its network.
+    pub(crate) fn tasks(&self, service: &ServiceIntent) -> &[&'a OverlayEndpoint] {
+        let tasks = self.tasks.get(&service.network).and_then(|tasks| tasks.get(&service.id));
+        tasks.map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// The services of a network.
+    pub(crate) fn services(&self, network: &NetworkId) -> &[&'a ServiceIntent] {
+        self.services.get(network).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Whether the same are on a network in both.
+    pub(crate) fn agree(&self, other: &Residents<'_>, network: &NetworkId) -> bool {
+        self.endpoints(network) == other.endpoints(network) && self.services(network) == other.services(network)
+    }
+}

@@ -1,0 +1,363 @@
+//! From what a container asked for to what it gets: addresses, interface names, gateway, ports.
+//!
+//! Called by `connect` under the lock. Invariant: what the container had before, it keeps, so that
+//! doing it again changes nothing.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::{Ipv4Net, Ipv6Net};
+
+use crate::error::{Error, Result};
+use crate::files::NetPaths;
+use crate::model::Family;
+use crate::model::ids::{MacAddress, NetworkId};
+use crate::model::intent::{EndpointIntent, NetworkRef, OverlayIntent, PortMapping, SandboxIntent};
+use crate::model::network::{NetworkDefinition, NetworkDriver};
+use crate::model::results::{Endpoint, Ipv6Leg, Sandbox};
+use crate::model::{ipam, ipv6, names};
+use crate::plan::leg_mtu;
+use crate::ports;
+use crate::state::options::{GatewayMode, interface_prefix};
+use crate::state::{SandboxRecord, State};
+
+/// Whether the sandbox needs a leg on the gateway bridge: it is on an overlay that is not internal,
+/// and nothing else leads out.
+pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Result<bool> {
+    let mut needed = false;
+    for endpoint in &intent.endpoints {
+        match &endpoint.network {
+            NetworkRef::Overlay(id) => needed |= !state.overlay(id)?.internal,
+            NetworkRef::Local(id) if !state.local(id)?.internal => return Ok(false),
+            NetworkRef::Local(_) => {}
+        }
+    }
+    Ok(needed)
+}
+
+/// What the sandbox gets. The state is without the sandbox's own previous record.
+pub(crate) fn resolve(
+    state: &State,
+    paths: &NetPaths,
+    intent: &SandboxIntent,
+    previous: Option<&SandboxRecord>,
+) -> Result<Sandbox> {
+    let mut wanted = intent.endpoints.clone();
+    if needs_gateway_bridge(state, intent)? {
+        let gateway_bridge = state.gateway_bridge();
+        let id = gateway_bridge.map(|network| network.id.clone());
+        wanted.extend(id.map(|id| EndpointIntent::new(NetworkRef::Local(id))));
+    }
+    wanted.retain(|endpoint| !is_null(state, endpoint));
+    // As docker's tasks have them: their own networks, then the mesh, then the way out.
+    wanted.sort_by_key(|endpoint| rank(state, endpoint));
+    let mut endpoints: Vec<Endpoint> = Vec::new();
+    for endpoint in &wanted {
+        let before = previous
+            .and_then(|record| record.sandbox.endpoints.iter().find(|leg| leg.network == *endpoint.network.id()));
+        endpoints.push(leg(state, endpoint, before)?);
+    }
+    refuse_overlaps(state, &endpoints)?;
+    refuse_same_names(intent, &endpoints)?;
+    choose_ipv6_gateway(state, &wanted, &mut endpoints);
+    name_interfaces(state, &mut endpoints, previous);
+    choose_gateway(state, &wanted, &mut endpoints);
+    let way_out =
+        endpoints.iter().find(|leg| leg.default_route).or_else(|| endpoints.iter().find(|leg| leg.leads_out()));
+    let way_out = way_out.and_then(|leg| state.networks.get(&leg.network));
+    let binding = way_out.and_then(NetworkDefinition::binding).or_else(|| ipv4_alone(&endpoints));
+    // There, clients ask the container itself.
+    let is_routed =
+        |host: IpAddr| way_out.is_some_and(|network| network.gateway_mode(Family::of(host)) == GatewayMode::Routed);
+    let held = previous.map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
+    Ok(Sandbox {
+        id: intent.id.clone(),
+        name: intent.name.clone(),
+        namespace: paths.namespace(&names::sandbox_namespace(&intent.id)),
+        // On a link of the host, all of a container's ports are reached at its own address.
+        ports: match endpoints.iter().any(|leg| leg.parent.is_some()) && !endpoints.iter().any(Endpoint::is_bridged) {
+            true => Vec::new(),
+            false => {
+                let families = published_families(&endpoints);
+                ports::allocate(state, intent, &bound_to(&intent.ports, binding), &families, is_routed, held)?
+            }
+        },
+        endpoints,
+        dns: intent.dns,
+    })
+}
+
+/// The families of the addresses at which published ports are reached; IPv4, where there are none yet.
+fn published_families(endpoints: &[Endpoint]) -> Vec<Family> {
+    let has_ipv6 = ports::published_ipv6_address(endpoints).is_some();
+    let has_ipv4 = !has_ipv6 || endpoints.iter().any(|leg| leg.is_bridged() && leg.ipv4().is_some());
+    Family::ALL.into_iter().filter(|family| if *family == Family::Ipv4 { has_ipv4 } else { has_ipv6 }).collect()
+}
+
+/// All addresses of IPv4, where only that family leads out. An internal network lets in nobody whom rules lead there over IPv6:
+/// without those, he is passed on ([`crate::Doors`]).
+fn ipv4_alone(endpoints: &[Endpoint]) -> Option<IpAddr> {
+    let over_ipv4 = endpoints.iter().any(|leg| leg.is_bridged() && leg.default_route);
+    let over_ipv6 = endpoints.iter().filter_map(|leg| leg.ipv6.as_ref()).any(|leg| leg.default_route);
+    (over_ipv4 && !over_ipv6).then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
+}
+
+/// Ports that name no host address are published on the one that their network has for them.
+fn bound_to(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<PortMapping> {
+    ports.iter().map(|port| PortMapping { host_ip: port.host_ip.or(binding), ..port.clone() }).collect()
+}
+
+/// Of two legs with addresses in common, the kernel would take one for what is meant for the other.
+fn refuse_overlaps(state: &State, endpoints: &[Endpoint]) -> Result<()> {
+    let mut reached: Vec<(&Endpoint, Ipv4Net)> = Vec::new();
+    for leg in endpoints {
+        let subnets: Vec<Ipv4Net> = match state.overlay(&leg.network) {
+            Ok(network) if leg.overlay => network.subnets().map(|(subnet, _)| subnet).collect(),
+            _ => leg.ipv4().map(|address| address.trunc()).into_iter().collect(),
+        };
+        for subnet in subnets {
+            let own = (leg, subnet);
+            if let Some(other) = reached.iter().find(|(_, other)| ipam::overlap(&subnet, other)).copied() {
+                // The swarm's are named as what to change: they are one command, this machine's may be in use.
+                let swarms_first = other.0.overlay && !leg.overlay;
+                let ((_, subnet), (other, taken)) = if swarms_first { (other, own) } else { (own, other) };
+                let said = format!("network {} ({taken})", other.network_name);
+                return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: said });
+            }
+            reached.push(own);
+        }
+    }
+    Ok(())
+}
+
+/// A name that is asked for may be another leg's already.
+fn refuse_same_names(intent: &SandboxIntent, endpoints: &[Endpoint]) -> Result<()> {
+    let mut taken = BTreeSet::new();
+    let mut names = endpoints.iter().map(|leg| leg.interface.as_str()).filter(|name| !name.is_empty());
+    match names.find(|name| !taken.insert(*name)) {
+        Some(name) => Err(Error::InvalidIntent {
+            subject: format!("container {}", intent.name),
+            reason: format!("two of its interfaces cannot be called {name}"),
+        }),
+        None => Ok(()),
+    }
+}
+
+fn is_null(state: &State, endpoint: &EndpointIntent) -> bool {
+    let network = match &endpoint.network {
+        NetworkRef::Local(id) => state.networks.get(id),
+        NetworkRef::Overlay(_) => None,
+    };
+    network.is_some_and(|network| network.driver == NetworkDriver::Null)
+}
+
+fn rank(state: &State, endpoint: &EndpointIntent) -> u8 {
+    match &endpoint.network {
+        NetworkRef::Local(id) => match state.networks.get(id) {
+            Some(network) if network.name == names::GATEWAY_BRIDGE => 2,
+            _ => 0,
+        },
+        NetworkRef::Overlay(id) => match state.overlay(id) {
+            Ok(network) if network.ingress => 1,
+            _ => 0,
+        },
+    }
+}
+
+fn leg(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Result<Endpoint> {
+    let mut parent = None;
+    let ipv6;
+    let (network_name, overlay, subnet, address, gateway, mtu) = match &intent.network {
+        NetworkRef::Overlay(id) => {
+            let network = state.overlay(id)?;
+            let mtu = state.node.as_ref().map_or(0, |node| node.mtu(network));
+            let (subnet, gateway, address) = overlay_address(network, intent)?;
+            if intent.mac.is_some_and(|mac| mac != names::mac_of(address)) {
+                return Err(Error::InvalidIntent {
+                    subject: format!("network {}", network.name),
+                    reason: "on an overlay the MAC address follows from the IP address: leave out --mac-address"
+                        .to_owned(),
+                });
+            }
+            if let Some(address) = intent.ipv6_address {
+                let reason = "on an overlay it follows from the IPv4 address: leave out --ip6".to_owned();
+                let (address, network) = (address.into(), network.name.clone());
+                return Err(Error::AddressUnavailable { address, network, reason });
+            }
+            ipv6 = state.ipv6_subnet(network).map(|subnet| Ipv6Leg {
+                address: Ipv6Net::new(ipv6::beside(subnet, address), subnet.prefix_len()).unwrap_or_default(),
+                gateway: None,
+                default_route: false,
+            });
+            (network.name.clone(), true, subnet, address, Some(gateway), mtu)
+        }
+        NetworkRef::Local(id) => {
+            let network = state.local(id)?;
+            let (subnet, address) = local_address(state, network, intent, before)?;
+            parent.clone_from(&network.parent);
+            ipv6 = ipv6_leg(state, network, intent, before)?;
+            let mtu = before.filter(|_| network.mtu.is_none()).map_or_else(|| leg_mtu(state, network), |leg| leg.mtu);
+            (network.name.clone(), false, subnet, address, network.gateway, mtu)
+        }
+    };
+    let address = Ipv4Net::new(address, subnet.prefix_len()).map_err(|_| Error::AddressUnavailable {
+        address: address.into(),
+        network: network_name.clone(),
+        reason: format!("{subnet} is not a subnet"),
+    })?;
+    let mac = || match &ipv6 {
+        Some(ipv6) if address.addr().is_unspecified() => names::mac_of_ipv6(ipv6.address.addr()),
+        _ => names::mac_of(address.addr()),
+    };
+    let mac = intent.mac.unwrap_or_else(mac);
+    if intent.mac.is_some() && before.is_none() {
+        refuse_taken_mac(state, intent.network.id(), mac)?;
+    }
+    Ok(Endpoint {
+        network: intent.network.id().clone(),
+        network_name,
+        overlay,
+        interface: intent.interface.clone().or_else(|| Some(before?.interface.clone())).unwrap_or_default(),
+        mac,
+        address,
+        gateway,
+        default_route: false,
+        ipv6,
+        mtu,
+        parent,
+        aliases: intent.aliases.clone(),
+    })
+}
+
+/// Of two containers with one MAC address, a bridge would lead to the one that has spoken last.
+fn refuse_taken_mac(state: &State, network: &NetworkId, mac: MacAddress) -> Result<()> {
+    let mut legs = state.records().flat_map(|record| record.sandbox.endpoints.iter().map(move |leg| (record, leg)));
+    let Some((other, leg)) = legs.find(|(_, leg)| leg.network == *network && leg.mac == mac) else { return Ok(()) };
+    Err(Error::MacTaken { mac, network: leg.network_name.clone(), container: other.intent.name.clone() })
+}
+
+/// The subnet of the address that was given out, its gateway, and the address.
+fn overlay_address(network: &OverlayIntent, intent: &EndpointIntent) -> Result<(Ipv4Net, Ipv4Addr, Ipv4Addr)> {
+    let address = intent.address.unwrap_or(Ipv4Addr::UNSPECIFIED);
+    if let Some((subnet, gateway)) = network.subnet_of(address)
+        && ipam::is_host_address(&subnet, address)
+    {
+        return Ok((subnet, gateway, address));
+    }
+    let subnets: Vec<String> = network.subnets().map(|(subnet, _)| subnet.to_string()).collect();
+    let reason = format!("it is not one of {}", subnets.join(", "));
+    Err(Error::AddressUnavailable { address: address.into(), network: network.name.clone(), reason })
+}
+
+fn local_address(
+    state: &State,
+    network: &NetworkDefinition,
+    intent: &EndpointIntent,
+    before: Option<&Endpoint>,
+) -> Result<(Ipv4Net, Ipv4Addr)> {
+    let unavailable = |address, reason: &str| {
+        let (address, network) = (IpAddr::V4(address), network.name.clone());
+        Err(Error::AddressUnavailable { address, network, reason: reason.to_owned() })
+    };
+    if network.ipv6_only {
+        let none = (Ipv4Net::default(), Ipv4Addr::UNSPECIFIED);
+        return intent.address.map_or(Ok(none), |address| unavailable(address, "the network was made without IPv4"));
+    }
+    let Some(subnet) = network.subnet else {
+        let reason = "containers of this network have no namespace of their own".to_owned();
+        return Err(Error::InvalidIntent { subject: format!("network {}", network.name), reason });
+    };
+    let mut used = state.used_addresses(network);
+    used.extend(network.reserved.values());
+    let had = before.map(|leg| leg.address.addr()).filter(|address| !used.contains(address));
+    match intent.address.or(had) {
+        Some(address) if !ipam::is_host_address(&subnet, address) => {
+            unavailable(address, &format!("it is not one of {subnet}"))
+        }
+        Some(address) if used.contains(&address) => unavailable(address, "it is in use already"),
+        Some(address) => Ok((subnet, address)),
+        None => match ipam::lowest_free(&subnet, network.ip_range.as_ref(), &used) {
+            Some(address) => Ok((subnet, address)),
+            None => Err(Error::SubnetExhausted { network: network.name.clone(), subnet: subnet.into() }),
+        },
+    }
+}
+
+/// The IPv6 side of a leg on a network that has one.
+fn ipv6_leg(
+    state: &State,
+    network: &NetworkDefinition,
+    intent: &EndpointIntent,
+    before: Option<&Endpoint>,
+) -> Result<Option<Ipv6Leg>> {
+    let unavailable = |address: Ipv6Addr, reason: String| {
+        Err(Error::AddressUnavailable { address: address.into(), network: network.name.clone(), reason })
+    };
+    let (pool, subnet) = match (&network.ipv6, intent.ipv6_address) {
+        (Some(pool), _) => (pool, pool.subnet.unwrap_or_default()),
+        (None, Some(address)) => return unavailable(address, "the network was made without --ipv6".to_owned()),
+        (None, None) => return Ok(None),
+    };
+    let mut used = state.used_ipv6_addresses(network);
+    used.extend(pool.reserved.values());
+    let had = before.and_then(|leg| leg.ipv6.as_ref()).map(|leg| leg.address.addr());
+    let address = match intent.ipv6_address.or(had.filter(|address| !used.contains(address))) {
+        Some(address) if !ipv6::is_host_address(&subnet, address) => {
+            return unavailable(address, format!("it is not one of {subnet}"));
+        }
+        Some(address) if used.contains(&address) => return unavailable(address, "it is in use already".to_owned()),
+        Some(address) => address,
+        None => {
+            let exhausted = || Error::SubnetExhausted { network: network.name.clone(), subnet: subnet.into() };
+            pool.lowest_free(&used).ok_or_else(exhausted)?
+        }
+    };
+    let address = Ipv6Net::new(address, subnet.prefix_len()).unwrap_or_default();
+    Ok(Some(Ipv6Leg { address, gateway: pool.gateway, default_route: false }))
+}
+
+/// eth0, eth1, … in order, or as a network has it; a leg that was there before keeps its name.
+fn name_interfaces(state: &State, endpoints: &mut [Endpoint], previous: Option<&SandboxRecord>) {
+    let mut taken: BTreeSet<String> = endpoints.iter().map(|leg| leg.interface.clone()).collect();
+    // A name that went with its leg in this very change is not given away: the old link goes first,
+    // but a program in the container may still hold on to the name.
+    taken.extend(previous.iter().flat_map(|record| &record.sandbox.endpoints).map(|leg| leg.interface.clone()));
+    for leg in endpoints.iter_mut().filter(|leg| leg.interface.is_empty()) {
+        let prefix = interface_prefix(state.networks.get(&leg.network));
+        let mut names = (0..).map(|number| format!("{prefix}{number}"));
+        leg.interface = names.find(|name| !taken.contains(name)).unwrap_or_default();
+        taken.insert(leg.interface.clone());
+    }
+}
+
+fn choose_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
+    if let Some(leg) = way_out(state, wanted, endpoints, |leg| leg.ipv4().is_some()) {
+        leg.default_route = true;
+    }
+}
+
+/// Of those that have IPv6 at all.
+fn choose_ipv6_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
+    if let Some(leg) = way_out(state, wanted, endpoints, |leg| leg.ipv6.is_some()).and_then(|leg| leg.ipv6.as_mut()) {
+        leg.default_route = true;
+    }
+}
+
+/// The leg of the highest priority that leads out.
+fn way_out<'a>(
+    state: &State,
+    wanted: &[EndpointIntent],
+    endpoints: &'a mut [Endpoint],
+    is_fit: impl Fn(&Endpoint) -> bool,
+) -> Option<&'a mut Endpoint> {
+    let leads_out =
+        |leg: &Endpoint| !leg.overlay && state.networks.get(&leg.network).is_some_and(|network| !network.internal);
+    let mut best: Option<(i32, usize)> = None;
+    for (index, (intent, leg)) in wanted.iter().zip(endpoints.iter()).enumerate() {
+        let is_better = best.is_none_or(|(priority, _)| intent.gateway_priority > priority);
+        if leads_out(leg) && is_fit(leg) && is_better {
+            best = Some((intent.gateway_priority, index));
+        }
+    }
+    endpoints.get_mut(best?.1)
+}

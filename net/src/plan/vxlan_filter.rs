@@ -1,0 +1,60 @@
+//! Frames of overlays are taken from the swarm's nodes only: a stranger who sends them could speak to containers.
+//!
+//! What claims to be from a node is; only encryption says whether it is true.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use skep_common::PortProtocol;
+
+use super::firewall::{BRIDGES, GUARD};
+use crate::kernel::nft::{Chain, Data, E, Hook, Key, Map};
+use crate::model::Family;
+use crate::model::ruleset;
+use crate::model::ruleset::Ruleset;
+use crate::model::ruleset::{Value, rule};
+use crate::state::NodeRecord;
+
+/// Identifiers of the overlays that are here.
+const OVERLAYS: &str = "overlays";
+/// Addresses of the nodes that are on them.
+const NODES: &str = "nodes";
+
+/// Adds to the host's table what keeps strangers out, this machine's own containers among them.
+pub(super) fn keep_out(node: &NodeRecord, ruleset: &mut Ruleset) {
+    let intent = &node.intent;
+    if intent.networks.is_empty() {
+        return;
+    }
+    let others = intent.endpoints.iter().map(|endpoint| endpoint.node_address);
+    let nodes: BTreeSet<Ipv4Addr> = others.chain([intent.data_path_address]).collect();
+    let overlays: BTreeSet<u32> = intent.networks.iter().map(|network| network.vni).collect();
+    let set = |name, key, elements: Vec<Vec<u8>>| Map {
+        elements: elements.into_iter().map(|element| (element, Value::None)).collect(),
+        ..Map::new(name, &[key], Data::None)
+    };
+    ruleset.maps.push(set(NODES, Key::Address, nodes.into_iter().map(|node| node.octets().to_vec()).collect()));
+    let is_frame = || rule([ruleset::protocol(PortProtocol::Udp), ruleset::destination_port(intent.data_path_port)]);
+    let mut rules = Vec::new();
+    if let Some(guard) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
+        let of_container = || rule([is_frame(), ruleset::incoming_link_in(BRIDGES)]);
+        // It would leave with its node's address.
+        let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
+        guard.rules.push(rule([of_container(), to_nodes, ruleset::discard()]));
+        // It may say that it is from anywhere, and to everybody.
+        rules.push(rule([of_container(), ruleset::discard()]));
+    }
+    // Where addresses are translated between the nodes, they may arrive from others than they are known by.
+    if intent.untranslated {
+        let identifiers = overlays.into_iter().map(|vni| ruleset::identifier(vni).to_vec());
+        ruleset.maps.push(set(OVERLAYS, Key::Number, identifiers.collect()));
+        let is_ours = || rule([is_frame(), vec![ruleset::load_identifier(), E::InSet { set: OVERLAYS.to_owned() }]]);
+        let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
+        // Other nodes do not know this one's other addresses, and let their containers send there.
+        let to_others = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
+        rules.extend([from_others, to_others].map(|is_strange| rule([is_ours(), is_strange, ruleset::discard()])));
+    }
+    if !rules.is_empty() {
+        ruleset.chains.push(Chain::base("strangers", "filter", Hook::Input, 0, rules));
+    }
+}

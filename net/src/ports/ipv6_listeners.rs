@@ -1,0 +1,123 @@
+//! Clients that come over IPv6 for a container that has only IPv4: no rule leads from the one to the other, so somebody has to
+//! pass them on.
+//!
+//! Held by the container's shim, which starts who does so ([`crate::lead_to_ports`]) for the first of them: without such clients,
+//! there are only sockets. The same serves `::1` where rules do not lead from there to a container (br_netfilter).
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, Shutdown};
+use std::os::fd::{AsFd, BorrowedFd};
+
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
+use skep_common::PortProtocol;
+use socket2::Socket;
+
+use crate::ports::reservation;
+use crate::ports::reservation::HostPort;
+
+/// Clients that may wait to be passed on.
+pub(crate) const BACKLOG: i32 = 1024;
+/// Of one container, so that ranges do not use up the descriptors.
+const DOORS_MAX: usize = 256;
+
+/// Sockets at which clients of a container come in over IPv6.
+#[derive(Debug)]
+pub struct Doors {
+    sockets: Vec<Socket>,
+    epoll: Epoll,
+}
+
+impl Doors {
+    /// Listens at the ports that are published on all addresses of the machine. `None` where there are none, or none can be had:
+    /// without IPv6, or where another program has them.
+    pub fn open(published: &[HostPort]) -> Option<Self> {
+        let everywhere = published.iter().filter(|(address, _, _)| address.is_unspecified());
+        let wanted: BTreeSet<(u16, PortProtocol)> = everywhere.map(|(_, port, protocol)| (*port, *protocol)).collect();
+        let sockets: Vec<Socket> = wanted
+            .into_iter()
+            .take(DOORS_MAX)
+            .filter_map(|(port, protocol)| {
+                listen(port, protocol)
+                    .inspect_err(|error| tracing::debug!(port, %protocol, %error, "not reached over IPv6"))
+                    .ok()?
+            })
+            .collect();
+        let epoll = if sockets.is_empty() { None } else { watch(&sockets).ok() };
+        epoll.map(|epoll| Self { sockets, epoll })
+    }
+
+    /// What has to be handed to who passes the clients on.
+    pub fn sockets(&self) -> Vec<BorrowedFd<'_>> {
+        self.sockets.iter().map(AsFd::as_fd).collect()
+    }
+}
+
+impl AsFd for Doors {
+    /// Readable while a client waits.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.epoll.0.as_fd()
+    }
+}
+
+impl Drop for Doors {
+    /// Whoever has copies of the sockets may live a little longer: the container's next life is to have its ports all the same.
+    fn drop(&mut self) {
+        self.sockets.iter().for_each(|socket| _ = socket.shutdown(Shutdown::Both));
+    }
+}
+
+/// A socket on all IPv6 addresses of the machine; `None` for a protocol that is not passed on.
+pub(crate) fn listen(port: u16, protocol: PortProtocol) -> io::Result<Option<Socket>> {
+    if protocol == PortProtocol::Sctp {
+        return Ok(None);
+    }
+    let is_stream = protocol == PortProtocol::Tcp;
+    let bound = reservation::bind((IpAddr::V6(Ipv6Addr::UNSPECIFIED), port, protocol), is_stream)?;
+    let Some(socket) = bound else { return Ok(None) };
+    socket.set_nonblocking(true)?;
+    if is_stream {
+        socket.listen(BACKLOG)?;
+    }
+    Ok(Some(socket))
+}
+
+fn watch(sockets: &[Socket]) -> nix::Result<Epoll> {
+    let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+    sockets.iter().try_for_each(|socket| epoll.add(socket, EpollEvent::new(EpollFlags::EPOLLIN, 0)))?;
+    Ok(epoll)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::net::{Ipv4Addr, TcpStream};
+
+    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+    use super::*;
+    use crate::ports::reservation::tests::sockets;
+
+    fn has_client(doors: &Doors, timeout: PollTimeout) -> bool {
+        poll(&mut [PollFd::new(doors.as_fd(), PollFlags::POLLIN)], timeout).unwrap() > 0
+    }
+
+    #[test]
+    fn a_client_over_ipv6_is_noticed_and_the_port_is_free_again() {
+        let (ours, _datagrams) = sockets();
+        let port = ours.local_addr().unwrap().port();
+        let everywhere = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+        let published = [(everywhere, port, PortProtocol::Tcp), (everywhere, port, PortProtocol::Udp)];
+        let doors = Doors::open(&published).unwrap();
+        assert_eq!(doors.sockets().len(), 2);
+        assert!(!has_client(&doors, PollTimeout::ZERO));
+        let copy = doors.sockets()[0].try_clone_to_owned().unwrap();
+        let client = TcpStream::connect((Ipv6Addr::LOCALHOST, port)).unwrap();
+        assert!(has_client(&doors, PollTimeout::NONE));
+        drop((client, doors));
+        assert!(listen(port, PortProtocol::Tcp).unwrap().is_some());
+        drop(copy);
+        // On one address only, it is not for everybody.
+        assert!(Doors::open(&[(Ipv4Addr::LOCALHOST.into(), port, PortProtocol::Tcp)]).is_none());
+    }
+}

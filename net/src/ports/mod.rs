@@ -1,0 +1,288 @@
+//! Host ports: who has which, which is free.
+//!
+//! Used by `connect`. Invariant: of two containers at most one has a host port on an address; what
+//! another program listens on is refused, since its connections would be taken away from it.
+
+pub(crate) mod ipv6_listeners;
+pub(crate) mod reservation;
+pub(crate) mod userland_proxy;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use skep_common::PortProtocol;
+
+use crate::error::{Error, Result};
+use crate::model::Family;
+use crate::model::ids::SandboxId;
+use crate::model::intent::{PortMapping, SandboxIntent};
+use crate::model::names;
+use crate::model::results::{BoundPort, Endpoint, Sandbox};
+use crate::state::State;
+
+/// Ports that are given out when none is asked for: the kernel's own ephemeral range.
+const EPHEMERAL: std::ops::RangeInclusive<u16> = 32768..=60999;
+
+/// Those ports, beginning at another one for each container: it finds its own again at its next start, and nobody gets the one
+/// that somebody else has just left.
+fn in_turn(id: &SandboxId) -> impl Iterator<Item = u16> + use<> {
+    let count = EPHEMERAL.len();
+    let first = usize::try_from(names::digest(&[id.as_str()])).unwrap_or_default() % count;
+    EPHEMERAL.cycle().skip(first).take(count)
+}
+
+/// What `take` gives for the first port that nobody has.
+fn first_free<T>(
+    mut ports: impl Iterator<Item = u16>,
+    protocol: PortProtocol,
+    take: impl Fn(u16) -> Result<T>,
+) -> Result<T> {
+    let is_final = |taken: &Result<T>| !matches!(taken, Err(Error::PortAllocated { .. } | Error::PortForeign { .. }));
+    ports.find_map(|port| Some(take(port)).filter(is_final)).unwrap_or(Err(Error::PortsExhausted { protocol }))
+}
+
+/// The address of a sandbox at which its published ports are reached from the host.
+pub(crate) fn published_address(sandbox: &Sandbox) -> Option<Ipv4Addr> {
+    let mut local = sandbox.endpoints.iter().filter(|leg| leg.is_bridged() && leg.ipv4().is_some());
+    let first = local.clone().next();
+    local.find(|leg| leg.default_route).or(first).map(|leg| leg.address.addr())
+}
+
+/// The same for IPv6, which not every network has.
+pub(crate) fn published_ipv6_address(endpoints: &[Endpoint]) -> Option<Ipv6Addr> {
+    let mut local = endpoints.iter().filter(|leg| leg.is_bridged()).filter_map(|leg| leg.ipv6.as_ref());
+    let first = local.clone().next();
+    local.find(|leg| leg.default_route).or(first).map(|leg| leg.address.addr())
+}
+
+/// Host ports for the mappings of a sandbox, but on addresses of a family that `is_routed`; what it had before it keeps.
+pub(crate) fn allocate(
+    state: &State,
+    intent: &SandboxIntent,
+    mappings: &[PortMapping],
+    families: &[Family],
+    is_routed: impl Fn(IpAddr) -> bool,
+    previous: &[BoundPort],
+) -> Result<Vec<BoundPort>> {
+    let mut bound: Vec<BoundPort> = Vec::new();
+    for mapping in mappings {
+        let mut hosts = hosts(intent, mapping, families)?;
+        hosts.retain(|host| !is_routed(*host));
+        let held = previous.iter().filter(|old| {
+            hosts.contains(&old.host_ip)
+                && old.container_port == mapping.container_port
+                && old.protocol == mapping.protocol
+                && mapping.host_port.is_none_or(|port| port == old.host_port)
+                && !bound.contains(old)
+        });
+        let held: Vec<&BoundPort> = held.collect();
+        let others = bound.clone();
+        let on = |host: IpAddr, port: u16| match held.iter().find(|old| old.host_ip == host && old.host_port == port) {
+            Some(held) => Ok(BoundPort::clone(held)),
+            None => asked_for(state, &intent.id, bind_to(mapping, host, port), &others, previous),
+        };
+        let on_all = |port: u16| hosts.iter().map(|host| on(*host, port)).collect::<Result<Vec<BoundPort>>>();
+        let own = held.first().map(|held| held.host_port);
+        bound.extend(match mapping.host_port {
+            Some(port) => on_all(port)?,
+            None => first_free(own.into_iter().chain(in_turn(&intent.id)), mapping.protocol, on_all)?,
+        });
+    }
+    Ok(bound)
+}
+
+/// The addresses of the host on which a port is published: where none is asked for, all of each family that the container
+/// has.
+fn hosts(intent: &SandboxIntent, mapping: &PortMapping, families: &[Family]) -> Result<Vec<IpAddr>> {
+    match mapping.host_ip {
+        Some(address) if !families.contains(&Family::of(address)) => Err(Error::InvalidIntent {
+            subject: format!("container {}", intent.name),
+            reason: format!(
+                "port {port} cannot be published on {address}: the container has no IPv{family} address; put it on a network \
+                 made with --ipv{family}",
+                port = mapping.container_port,
+                family = if address.is_ipv6() { 6 } else { 4 },
+            ),
+        }),
+        Some(address) => Ok(vec![address]),
+        None => {
+            let all = |family: &Family| match family {
+                Family::Ipv4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+                Family::Ipv6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+            };
+            Ok(families.iter().map(all).collect())
+        }
+    }
+}
+
+fn bind_to(mapping: &PortMapping, host_ip: IpAddr, host_port: u16) -> BoundPort {
+    BoundPort { host_ip, host_port, container_port: mapping.container_port, protocol: mapping.protocol }
+}
+
+fn asked_for(
+    state: &State,
+    id: &SandboxId,
+    wanted: BoundPort,
+    bound: &[BoundPort],
+    had: &[BoundPort],
+) -> Result<BoundPort> {
+    let (host_ip, port) = (wanted.host_ip, wanted.host_port);
+    if bound.iter().any(|other| collides(other, &wanted)) {
+        return Err(Error::PortAllocated { host_ip, port, owner: "this container".to_owned() });
+    }
+    if let Some(owner) = owner(state, id, &wanted) {
+        return Err(Error::PortAllocated { host_ip, port, owner });
+    }
+    // Its own shim holds what it had, and listens there over IPv6, too.
+    let is_own = had.iter().any(|old| (old.host_port, old.protocol) == (port, wanted.protocol));
+    if !state.ports_elsewhere && !is_own {
+        probe(&wanted).map_err(|source| refused(&wanted, source))?;
+    }
+    Ok(wanted)
+}
+
+/// Why nobody can listen at a port.
+pub(crate) fn refused(wanted: &BoundPort, source: io::Error) -> Error {
+    let BoundPort { host_ip, host_port: port, protocol, .. } = *wanted;
+    match source.kind() {
+        io::ErrorKind::AddrNotAvailable => Error::HostAddressMissing { host_ip, source },
+        io::ErrorKind::PermissionDenied => Error::PortPrivileged { port, source },
+        _ => Error::PortForeign { host_ip, port, protocol, source },
+    }
+}
+
+/// Chooses the host ports of an ordinary user's container, and looks whether they are free: on the machine, where somebody
+/// listens at them for the container, and not in the user's own network. What the container had before it keeps.
+pub(crate) fn choose_on_machine(state: &State, intent: &mut SandboxIntent) -> Result<()> {
+    let previous = state.sandboxes.get(&intent.id).map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
+    let mut chosen = Vec::new();
+    for mapping in &mut intent.ports {
+        let PortMapping { host_ip, container_port, protocol, .. } = *mapping;
+        if protocol == PortProtocol::Sctp {
+            return Err(Error::SctpPublished { port: container_port });
+        }
+        let is_held = |old: &&BoundPort| {
+            (old.container_port, old.protocol) == (container_port, protocol)
+                && host_ip.is_none_or(|address| address == old.host_ip)
+                && mapping.host_port.is_none_or(|port| port == old.host_port)
+                && !chosen.contains(&(host_ip, old.host_port, protocol))
+        };
+        let port = match previous.iter().find(is_held) {
+            Some(held) => held.host_port,
+            None => {
+                let host_ip = host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+                let is_chosen = |port| chosen.iter().any(|(_, number, other)| (*number, *other) == (port, protocol));
+                let take = |port| -> Result<u16> {
+                    check_on_machine(state, &intent.id, &bind_to(mapping, host_ip, port))?;
+                    Ok(port)
+                };
+                match mapping.host_port {
+                    Some(port) => take(port)?,
+                    None => first_free(in_turn(&intent.id).filter(|port| !is_chosen(*port)), protocol, take)?,
+                }
+            }
+        };
+        chosen.push((host_ip, port, protocol));
+        mapping.host_port = Some(port);
+    }
+    Ok(())
+}
+
+/// Whether nobody has a port of the machine.
+fn check_on_machine(state: &State, id: &SandboxId, wanted: &BoundPort) -> Result<()> {
+    if let Some(owner) = owner(state, id, wanted) {
+        return Err(Error::PortAllocated { host_ip: wanted.host_ip, port: wanted.host_port, owner });
+    }
+    probe(wanted).map_err(|source| refused(wanted, source))
+}
+
+fn collides(a: &BoundPort, b: &BoundPort) -> bool {
+    let is_any = a.host_ip.is_unspecified() || b.host_ip.is_unspecified();
+    let same_address = a.host_ip == b.host_ip || (is_any && a.host_ip.is_ipv4() == b.host_ip.is_ipv4());
+    same_address && a.host_port == b.host_port && a.protocol == b.protocol
+}
+
+/// Who of ours has the port: another container, or the routing mesh.
+fn owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
+    let others = state.records().filter(|record| record.intent.id != *id);
+    for record in others {
+        if record.sandbox.ports.iter().any(|port| collides(port, wanted)) {
+            return Some(format!("container {}", record.intent.name));
+        }
+    }
+    let services = state.node.iter().flat_map(|node| node.intent.services.iter());
+    services
+        .filter(|service| {
+            service.ports.iter().any(|port| {
+                let host_ip = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+                let (host_port, container_port) = (port.published, port.target);
+                collides(&BoundPort { host_ip, host_port, container_port, protocol: port.protocol }, wanted)
+            })
+        })
+        .map(|service| format!("service {}", service.name))
+        .next()
+}
+
+/// Whether a program could listen there now.
+fn probe(wanted: &BoundPort) -> io::Result<()> {
+    let port = (wanted.host_ip, wanted.host_port, wanted.protocol);
+    reservation::bind(port, wanted.protocol == PortProtocol::Tcp).map(drop)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::net::TcpListener;
+    use std::path::PathBuf;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::state::SandboxRecord;
+
+    fn container(name: &str, ports: &[(Option<u16>, PortProtocol)]) -> SandboxIntent {
+        let mapping = |(host_port, protocol): &(Option<u16>, PortProtocol)| PortMapping {
+            host_ip: Some(Ipv4Addr::LOCALHOST.into()),
+            host_port: *host_port,
+            container_port: 80,
+            protocol: *protocol,
+        };
+        let intent = SandboxIntent::new(SandboxId::new(name).unwrap(), name);
+        SandboxIntent { ports: ports.iter().map(mapping).collect(), ..intent }
+    }
+
+    #[test]
+    fn a_users_ports_are_free_on_the_machine_and_stay_the_containers() {
+        let mut state = State::default();
+        let any = (None, PortProtocol::Tcp);
+        let mut web = container("web", &[any, any]);
+        choose_on_machine(&state, &mut web).unwrap();
+        let (first, second) = (web.ports[0].host_port.unwrap(), web.ports[1].host_port.unwrap());
+        assert_ne!(first, second);
+
+        let bound = web.ports.iter().map(|port| bind_to(port, Ipv4Addr::LOCALHOST.into(), port.host_port.unwrap()));
+        let (id, name, ports) = (web.id.clone(), web.name.clone(), bound.collect());
+        let sandbox = Sandbox { id, name, namespace: PathBuf::new(), endpoints: Vec::new(), ports, dns: None };
+        state.sandboxes.insert(
+            web.id.clone(),
+            SandboxRecord {
+                version: 1,
+                intent: web.clone(),
+                sandbox: Arc::new(sandbox),
+                closed: false,
+                alone: false,
+                first: true,
+                dns_redirect: crate::state::DnsRedirect::Stateless,
+            }
+            .into(),
+        );
+        // While it runs, somebody listens there for it: if not this test, then who was faster.
+        let _listening = TcpListener::bind((Ipv4Addr::LOCALHOST, first));
+        let mut again = container("web", &[any, any]);
+        choose_on_machine(&state, &mut again).unwrap();
+        assert_eq!(again.ports, web.ports);
+
+        let refused = |port| choose_on_machine(&state, &mut container("other", &[port])).unwrap_err().to_string();
+        assert!(refused((Some(second), PortProtocol::Tcp)).contains("already allocated (by container web)"));
+        assert!(refused((None, PortProtocol::Sctp)).contains("80/sctp"));
+    }
+}

@@ -1,0 +1,142 @@
+//! Published ports, taken on the host: packets are translated before they reach a socket, so that another program could
+//! listen there and never hear anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use skep_common::{PortProtocol, sockets};
+use socket2::{Domain, Socket, Type};
+
+use crate::kernel::descriptors::have_descriptors;
+
+/// A port of this machine; 0.0.0.0 and :: are at all of its addresses of that family.
+pub type HostPort = (IpAddr, u16, PortProtocol);
+
+/// For so many, every process has descriptors.
+const FEW: usize = 256;
+
+/// Ports that no other program can take while this is there.
+#[derive(Debug, Default)]
+pub struct HeldPorts {
+    held: BTreeMap<HostPort, Socket>,
+    /// Those for which no descriptor is left, and that were free when they were published. They are looked at once: there may be thousands.
+    seen: BTreeSet<HostPort>,
+}
+
+impl HeldPorts {
+    /// Lets go of all that are not among `wanted`.
+    pub fn retain(&mut self, wanted: &[HostPort]) {
+        let wanted: BTreeSet<&HostPort> = wanted.iter().collect();
+        self.held.retain(|port, _| wanted.contains(port));
+        self.seen.retain(|port| wanted.contains(port));
+    }
+
+    /// Lets go of one.
+    pub fn release(&mut self, port: &HostPort) {
+        self.held.remove(port);
+        self.seen.remove(port);
+    }
+
+    /// Whether it has a port, at whatever address.
+    #[must_use]
+    pub fn has(&self, port: u16, protocol: PortProtocol) -> bool {
+        self.held.keys().any(|(_, held, of)| (*held, *of) == (port, protocol))
+    }
+
+    /// Takes those that it has not yet, as far as they are free. Returns those that another program has.
+    /// Half of the descriptors that the process can have are left for all else.
+    pub fn take(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
+        let is_few = self.held.len() + wanted.len() <= FEW;
+        self.take_up_to(if is_few { FEW } else { have_descriptors() / 2 }, wanted)
+    }
+
+    fn take_up_to(&mut self, most: usize, wanted: &[HostPort]) -> Vec<HostPort> {
+        let mut taken = Vec::new();
+        for port in wanted {
+            let is_full = self.held.len() >= most;
+            if self.held.contains_key(port) || is_full && self.seen.contains(port) {
+                continue;
+            }
+            // Without SO_REUSEADDR: with it, others that have it could still listen.
+            match bind(*port, false) {
+                Ok(_) if is_full => _ = self.seen.insert(*port),
+                Ok(socket) => self.held.extend(socket.map(|socket| (*port, socket))),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => taken.push(*port),
+                Err(error) => tracing::debug!(port = port.1, %error, "a published port is not held"),
+            }
+        }
+        taken
+    }
+}
+
+/// A socket that is bound and does nothing; `None` where nobody could listen. `past_connections` that have ended but for
+/// their last packets (`SO_REUSEADDR`, socket(7)).
+pub(crate) fn bind((address, port, protocol): HostPort, past_connections: bool) -> io::Result<Option<Socket>> {
+    let kind = match protocol {
+        PortProtocol::Tcp => Type::STREAM,
+        PortProtocol::Udp => Type::DGRAM,
+        PortProtocol::Sctp if sockets::has_sctp() => Type::STREAM,
+        // The kernel translates its packets all the same. A socket would load its module, which ends the associations of programs
+        // that speak it by themselves.
+        PortProtocol::Sctp => return Ok(None),
+    };
+    let address = SocketAddr::new(address, port);
+    let socket = Socket::new(Domain::for_address(address), kind, Some(i32::from(protocol.number()).into()))?;
+    socket.set_reuse_address(past_connections)?;
+    if address.is_ipv6() {
+        // Otherwise :: would be at the IPv4 addresses, too.
+        socket.set_only_v6(true)?;
+    }
+    socket.bind(&address.into())?;
+    Ok(Some(socket))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+pub(crate) mod tests {
+    use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+
+    use super::*;
+
+    /// A server's sockets, at one port of 127.0.0.1. While they are there, the kernel gives its number to nobody who asks for any
+    /// that is free, at other addresses neither.
+    pub(crate) fn sockets() -> (TcpListener, UdpSocket) {
+        loop {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+            if let Ok(datagrams) = UdpSocket::bind(listener.local_addr().unwrap()) {
+                return (listener, datagrams);
+            }
+        }
+    }
+
+    #[test]
+    fn nobody_listens_on_a_port_that_is_held() {
+        let (ours, _datagrams) = sockets();
+        let (here, free) = (IpAddr::from([127, 0, 3, 1]), ours.local_addr().unwrap().port());
+        let ports = [(here, free, PortProtocol::Tcp), (here, free, PortProtocol::Udp)];
+        let mut held = HeldPorts::default();
+        assert!(held.take(&ports).is_empty() && held.take(&ports).is_empty());
+        assert!(TcpListener::bind((here, free)).is_err() && UdpSocket::bind((here, free)).is_err());
+        held.retain(&ports[1..]);
+        let other = TcpListener::bind((here, free)).unwrap();
+        assert!(UdpSocket::bind((here, free)).is_err());
+        assert_eq!(held.take(&ports), ports[..1]);
+        drop(other);
+    }
+
+    #[test]
+    fn who_listens_is_found_also_where_no_more_ports_are_held() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let at = |third, last| (IpAddr::from([127, 0, third, last]), port, PortProtocol::Tcp);
+        let mut ports: Vec<HostPort> = (0..=255).map(|last| at(1, last)).collect();
+        ports.extend([at(0, 1), at(2, 1)]);
+        let mut held = HeldPorts::default();
+        assert_eq!([(); 2].map(|()| held.take_up_to(FEW, &ports)), [[at(0, 1)]; 2]);
+        assert!(TcpListener::bind((at(2, 1).0, port)).is_ok());
+        // With as many descriptors as there can be, the last is held, too.
+        held.take(&ports);
+        assert!(TcpListener::bind((at(2, 1).0, port)).is_err());
+    }
+}

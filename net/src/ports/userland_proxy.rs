@@ -1,0 +1,266 @@
+//! Published ports that no rules lead to the container: who comes to them on the machine is passed on by a process ([`lead`]).
+//!
+//! Where the user is root, rules translate addresses, but for clients that come over IPv6 to a container without it
+//! ([`crate::Doors`]). The machine's own network takes no rules of an ordinary user's; so a process for each container listens
+//! there, and asks the container from within the user's network. To that one, all clients have the address of its network's
+//! gateway.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_common::PortProtocol;
+use skep_common::error::chain_of;
+use skep_common::files::load;
+use socket2::{Socket, Type};
+use tokio::net::{TcpStream, UdpSocket as Datagrams};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::error::{Error, Result};
+use crate::kernel::descriptors::have_descriptors;
+use crate::model::ids::SandboxId;
+use crate::model::results::BoundPort;
+use crate::net::Net;
+use crate::ports;
+use crate::ports::{ipv6_listeners, reservation};
+use crate::state::SandboxRecord;
+
+/// How long a client of a port of UDP is remembered that gets no answer.
+const SILENCE: Duration = Duration::from_secs(90);
+/// How long datagrams go to where the container was: a file is read to find it, which is too much for each of them.
+const TRUST: Duration = Duration::from_secs(1);
+/// What is waited for where the kernel has no more descriptors.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The longest datagram.
+const DATAGRAM_MAX: usize = 1 << 16;
+
+/// Whose ports they are, and where that one is.
+#[derive(Debug, Clone)]
+struct Target {
+    net: Arc<Net>,
+    id: SandboxId,
+    port: BoundPort,
+}
+
+impl Target {
+    /// Looked up for each client: a container may leave networks and join others.
+    fn address(&self) -> io::Result<SocketAddr> {
+        let record: Option<SandboxRecord> = load(&self.net.paths.sandbox(&self.id)).map_err(io::Error::other)?;
+        let open = record.filter(|record| !record.closed);
+        let address = open.and_then(|record| {
+            let ipv6 = || ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from);
+            ports::published_address(&record.sandbox).map(IpAddr::from).or_else(ipv6)
+        });
+        Ok((address.ok_or(ErrorKind::NotConnected)?, self.port.container_port).into())
+    }
+}
+
+/// Listens at a container's published ports, or only at those that are `given`, tells `starter` by a line, and passes clients on
+/// until `starter` is gone. The line is empty, or says what is wrong. The caller has one thread.
+///
+/// # Errors
+/// The user's network cannot be entered.
+pub fn lead(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
+    have_descriptors();
+    let opened = if given.is_empty() { open(&net, &id) } else { take(&net, &id, given) };
+    let doors = match opened {
+        Ok(doors) => doors,
+        Err(error) => {
+            // Nobody who is gone has to know.
+            writeln!(starter, "{}", chain_of(&error)).ok();
+            return Ok(());
+        }
+    };
+    net.enter_uplink()?;
+    let net = Arc::new(net);
+    let target = |port| Target { net: Arc::clone(&net), id: id.clone(), port };
+    let failed = |source| Error::Observe { what: "published ports", place: "the machine".to_owned(), source };
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(failed)?;
+    runtime.block_on(async {
+        let mut attended = JoinSet::new();
+        for (port, door) in doors {
+            match door {
+                Door::Stream(listener) => attended.spawn(pass_streams(listener, target(port))),
+                Door::Datagram(socket) => {
+                    let target = target(port);
+                    attended.spawn(pass_datagrams(socket, move || target.address()))
+                }
+            };
+        }
+        writeln!(starter).ok();
+        // It says nothing more: the read ends when it does.
+        tokio::task::spawn_blocking(move || starter.read(&mut [0])).await.ok();
+    });
+    runtime.shutdown_background();
+    Ok(())
+}
+
+/// A published port on the machine.
+enum Door {
+    Stream(TcpListener),
+    Datagram(UdpSocket),
+}
+
+impl Door {
+    fn new(socket: Socket, protocol: PortProtocol) -> Self {
+        match protocol {
+            PortProtocol::Udp => Self::Datagram(socket.into()),
+            PortProtocol::Tcp | PortProtocol::Sctp => Self::Stream(socket.into()),
+        }
+    }
+}
+
+fn published(net: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
+    Ok(net.sandbox(id)?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })?.ports)
+}
+
+fn open(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, Door)>> {
+    let (published, mut opened) = (published(net, id)?, Vec::new());
+    for port in &published {
+        let failed = |source| ports::refused(port, source);
+        let bound =
+            reservation::bind((port.host_ip, port.host_port, port.protocol), port.protocol == PortProtocol::Tcp);
+        let Some(socket) = bound.map_err(failed)? else { continue };
+        socket.set_nonblocking(true).map_err(failed)?;
+        if port.protocol == PortProtocol::Tcp {
+            socket.listen(ipv6_listeners::BACKLOG).map_err(failed)?;
+        }
+        opened.push((port.clone(), Door::new(socket, port.protocol)));
+    }
+    // Over IPv6 as well, where the machine has it, and nobody else the port.
+    let asked = net.record(id)?.intent.ports;
+    for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_for_ipv4_alone(&asked))
+    {
+        let socket = ipv6_listeners::listen(port.host_port, port.protocol).ok().flatten();
+        opened.extend(socket.map(|socket| (port.clone(), Door::new(socket, port.protocol))));
+    }
+    Ok(opened)
+}
+
+/// What somebody listens at already, each with the container's port that it is for.
+fn take(net: &Net, id: &SandboxId, given: Vec<OwnedFd>) -> Result<Vec<(BoundPort, Door)>> {
+    let (published, mut taken) = (published(net, id)?, Vec::new());
+    for socket in given.into_iter().map(Socket::from) {
+        let address = socket.local_addr().ok().and_then(|address| address.as_socket());
+        let is_stream = socket.r#type().is_ok_and(|kind| kind == Type::STREAM);
+        let protocol = if is_stream { PortProtocol::Tcp } else { PortProtocol::Udp };
+        let wanted = address.map(|address| (address.port(), protocol));
+        let mut everywhere = published.iter().filter(|port| port.host_ip.is_unspecified());
+        let port = everywhere.find(|port| wanted == Some((port.host_port, port.protocol)));
+        taken.extend(port.map(|port| (port.clone(), Door::new(socket, protocol))));
+    }
+    Ok(taken)
+}
+
+async fn pass_streams(listener: TcpListener, target: Target) -> io::Result<()> {
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let mut clients = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((client, _)) => drop(clients.spawn(pass_stream(client, target.clone()))),
+                Err(_) => tokio::time::sleep(PAUSE).await,
+            },
+            Some(_) = clients.join_next() => {}
+        }
+    }
+}
+
+async fn pass_stream(mut client: TcpStream, target: Target) -> io::Result<()> {
+    let mut server = TcpStream::connect(target.address()?).await?;
+    tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+}
+
+/// Each client has a socket of its own towards the container, by which the answers are known to be his.
+async fn pass_datagrams(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
+    let socket = Arc::new(Datagrams::from_std(socket)?);
+    let mut ways: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
+    let mut answers = JoinSet::new();
+    let (mut place, mut looked) = (None, Instant::now());
+    let mut buffer = vec![0; DATAGRAM_MAX];
+    loop {
+        tokio::select! {
+            received = socket.recv_from(&mut buffer) => {
+                // What the kernel says here is about a datagram that was sent before.
+                let Ok((length, client)) = received else { continue };
+                let mut found = None;
+                if !ways.contains_key(&client) || looked.elapsed() >= TRUST {
+                    (found, looked) = (find().ok(), Instant::now());
+                }
+                // Closed ports, which have no address, keep who is there.
+                if found.is_some() && found != place {
+                    place = found;
+                    ways.clear();
+                    answers.shutdown().await;
+                }
+                let way = match ways.get(&client) {
+                    Some(way) => Arc::clone(way),
+                    None => {
+                        let Some(address) = found else { continue };
+                        let Ok(way) = way_to(address).await else { continue };
+                        answers.spawn(pass_answers(Arc::clone(&way), Arc::clone(&socket), client));
+                        ways.insert(client, Arc::clone(&way));
+                        way
+                    }
+                };
+                way.send(&buffer[..length]).await.ok();
+            }
+            Some(Ok(client)) = answers.join_next() => drop(ways.remove(&client)),
+        }
+    }
+}
+
+async fn way_to(address: SocketAddr) -> io::Result<Arc<Datagrams>> {
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let way = Datagrams::bind((any, 0)).await?;
+    way.connect(address).await?;
+    Ok(Arc::new(way))
+}
+
+/// Returns the client when there is nothing more for him.
+async fn pass_answers(way: Arc<Datagrams>, socket: Arc<Datagrams>, client: SocketAddr) -> SocketAddr {
+    let mut buffer = vec![0; DATAGRAM_MAX];
+    while let Ok(Ok(length)) = tokio::time::timeout(SILENCE, way.recv(&mut buffer)).await {
+        socket.send_to(&buffer[..length], client).await.ok();
+    }
+    client
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn datagrams_follow_a_container_to_its_next_address_of_either_family() {
+        let door = UdpSocket::bind("127.0.0.1:0").unwrap();
+        door.set_nonblocking(true).unwrap();
+        let client = Datagrams::bind("127.0.0.1:0").await.unwrap();
+        client.connect(door.local_addr().unwrap()).await.unwrap();
+        let first = Datagrams::bind("127.0.0.1:0").await.unwrap();
+        // Not every machine has IPv6.
+        let next = Datagrams::bind("[::1]:0").await.or(Datagrams::bind("127.0.0.1:0").await).unwrap();
+        let (moves, place) = tokio::sync::watch::channel(first.local_addr().unwrap());
+        let mut passing = JoinSet::new();
+        passing.spawn(pass_datagrams(door, move || Ok(*place.borrow())));
+        for server in [&first, &next] {
+            moves.send(server.local_addr().unwrap()).unwrap();
+            tokio::time::pause();
+            tokio::time::advance(TRUST).await;
+            tokio::time::resume();
+            let exchange = async {
+                let mut octets = [0; 8];
+                client.send(b"ask").await.unwrap();
+                let (_, way) = server.recv_from(&mut octets).await.unwrap();
+                server.send_to(b"answer", way).await.unwrap();
+                client.recv(&mut octets).await.unwrap()
+            };
+            assert_eq!(tokio::time::timeout(SILENCE / 3, exchange).await.unwrap(), 6);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Which containers' namespaces need no look: they were as planned at the last one, the same is planned still, and the kernel has
+//! announced no change there since. A look at one takes a millisecond, and a node may have a thousand.
+//!
+//! Invariant: who is spared was seen whole **after** the last notice about him was taken, and had his number before that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use crate::files::NetPaths;
+use crate::kernel::netlink::monitor;
+use crate::kernel::netlink::monitor::Notices;
+use crate::kernel::netlink::{NetlinkSocket, Protocol};
+use crate::model::op::Op;
+use crate::model::{LinkKind, Place, Plan, Reach, Scope};
+use crate::plan;
+use crate::reconcile::failure_domains::is_sandbox;
+use crate::reconcile::failure_domains::{Part, Parts};
+
+/// All are looked at so often none the less: some settings, `fwmark_reflect` for one, change unannounced.
+const TRUST: Duration = Duration::from_secs(600);
+
+/// Containers' namespaces with their numbers, and what is planned for each.
+type Shares = BTreeMap<Place, (i32, Plan)>;
+
+/// What is known between looks. The default spares nobody.
+#[derive(Debug, Default)]
+pub(crate) struct Vigil {
+    /// With the moment at which listening began.
+    notices: Option<(Notices, Instant)>,
+    /// Those that were as planned at the last look.
+    whole: Shares,
+    /// So was the host's own namespace.
+    is_host_whole: bool,
+}
+
+/// One look.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    shares: Shares,
+    spared: BTreeSet<Place>,
+    /// So are the ends of their legs in the host's namespace.
+    with_ports: bool,
+}
+
+impl Vigil {
+    /// Listens in the namespace of the calling thread, if that can be done.
+    pub(crate) fn listen(&mut self) -> &mut Self {
+        if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > TRUST) {
+            let opened = Notices::open().inspect_err(|failure| tracing::debug!(%failure, "no changes are announced"));
+            *self = Self { notices: opened.ok().map(|notices| (notices, Instant::now())), ..Self::default() };
+        }
+        self
+    }
+
+    /// Begins a look at what is `desired`. Unless it [ends](Self::end), nobody is spared the next.
+    pub(crate) fn begin(&mut self, paths: &NetPaths, desired: &Plan) -> Round {
+        let whole = std::mem::take(&mut self.whole);
+        let Some((notices, _)) = &self.notices else { return Round::default() };
+        let shares = shares(paths, desired).unwrap_or_default();
+        let Ok(stirred) = notices.take() else {
+            // This look has to count: where so much happens, another follows under the lock.
+            self.notices = None;
+            self.listen();
+            return Round { shares, ..Round::default() };
+        };
+        let is_calm = |number| !stirred.routing.contains(&Some(number)) && !stirred.rules.contains(&Some(number));
+        let spared = shares.iter().filter(|(place, share)| is_calm(share.0) && whole.get(place) == Some(share));
+        let spared = spared.map(|(place, _)| place.clone()).collect();
+        // The host's own may have a number, too.
+        let numbers: BTreeSet<Option<i32>> = shares.values().map(|(number, _)| Some(*number)).collect();
+        Round { with_ports: self.is_host_whole && stirred.routing.is_subset(&numbers), shares, spared }
+    }
+
+    /// The look has found that it takes `ops`.
+    pub(crate) fn end(&mut self, round: Round, desired: &Plan, ops: &[Op]) {
+        (self.whole, self.is_host_whole) = (round.shares, true);
+        let parts = Parts::new(None, desired);
+        for op in ops {
+            match parts.of(op) {
+                Part::Leg(name, _) | Part::Other(name) => _ = self.whole.remove(&Place::Named(name)),
+                Part::Host => self.is_host_whole = false,
+                Part::Network(_) => {}
+            }
+        }
+    }
+}
+
+impl Round {
+    /// What is left to be looked for; the `scope` is narrowed to that.
+    pub(crate) fn rest(&self, desired: &Plan, scope: &mut Scope) -> Plan {
+        scope.retain(|place, _| !self.spared.contains(place));
+        let rest = desired.places.iter().filter(|(place, _)| !self.spared.contains(place));
+        let mut rest = Plan { places: rest.map(|(place, space)| (place.clone(), space.clone())).collect() };
+        let shares = self.spared.iter().filter(|_| self.with_ports).filter_map(|place| self.shares.get(place));
+        for ports in shares.filter_map(|(_, share)| share.places.get(&Place::Host)) {
+            for port in ports.links.keys() {
+                let host = rest.space(&Place::Host);
+                host.links.remove(port);
+                host.sysctls.remove(&plan::without_ipv6(port));
+                if let Some(Reach::Links { names, .. }) = scope.get_mut(&Place::Host) {
+                    names.remove(port);
+                }
+            }
+        }
+        rest
+    }
+
+    /// Of pairs whose inner end was spared the outer one is as `desired`, if it is there: neither is replaced without the other.
+    pub(crate) fn pair_up(&self, observed: &mut Plan, desired: &Plan) {
+        for (place, space) in &mut observed.places {
+            for (name, link) in &mut space.links {
+                let planned = desired.places.get(place).and_then(|space| space.links.get(name)).map(|link| &link.kind);
+                if let Some(kind @ LinkKind::Veth { peer: Some((inner, _)), .. }) = planned
+                    && self.spared.contains(inner)
+                    && matches!(link.kind, LinkKind::Veth { .. })
+                {
+                    link.kind = kind.clone();
+                }
+            }
+        }
+    }
+}
+
+/// Of those that have a number. The others get one, and are among them the next time.
+fn shares(paths: &NetPaths, desired: &Plan) -> io::Result<Shares> {
+    let (socket, mut shares) = (NetlinkSocket::open(Protocol::Route)?, Shares::new());
+    for (place, space) in desired.places.iter().filter(|(place, _)| is_sandbox(place)) {
+        let Place::Named(name) = place else { continue };
+        // It may be going.
+        let Ok(namespace) = File::open(paths.namespace(name)) else { continue };
+        let Ok(Some(number)) = monitor::number(&socket, namespace.as_fd()) else {
+            monitor::give_number(&socket, namespace.as_fd()).ok();
+            continue;
+        };
+        let mut share = Plan { places: [(place.clone(), space.clone())].into() };
+        for link in space.links.values() {
+            if let LinkKind::Veth { peer: Some((outside, port)), .. } = &link.kind {
+                let planned = desired.places.get(outside).and_then(|space| space.links.get(port));
+                share.space(outside).links.extend(planned.map(|link| (port.clone(), link.clone())));
+            }
+        }
+        shares.insert(place.clone(), (number, share));
+    }
+    Ok(shares)
+}

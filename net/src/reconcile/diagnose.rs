@@ -1,0 +1,380 @@
+//! What is wrong with this machine's network: the kernel beside the plan, the ways to the other nodes, and the machine itself.
+//!
+//! Called by `cli` and, for somebody at a manager, by the agent. Without being asked to repair, it changes nothing.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+use skep_common::error::chain_of;
+use skep_common::files::{FileError, remove_replaced};
+
+use crate::error::{Error, Result};
+use crate::host::firewalld;
+use crate::kernel::descriptors::have_descriptors;
+use crate::kernel::ping::{Heard, are_datagrams_spoilt, probe};
+use crate::kernel::sysctl;
+use crate::model::Place;
+use crate::model::intent::OverlayIntent;
+use crate::model::names;
+use crate::model::results::{Finding, NodeReport};
+use crate::net::Net;
+use crate::plan;
+use crate::reconcile::change_tracker::Vigil;
+use crate::reconcile::linux::Linux;
+use crate::reconcile::neighbours::too_small;
+use crate::state::NodeRecord;
+
+/// The share of the table of connections, in percent, from which on it is told of.
+const CONNECTIONS_FULL: u64 = 80;
+/// Fewer open files than these are told of: networks take a few each, and published ports and their clients one.
+const DESCRIPTORS_MIN: usize = 16_384;
+
+impl Net {
+    /// Everything that is wrong, in words. With `repair`, what in the kernel is not as it should be is put right.
+    ///
+    /// # Errors
+    /// The state or the kernel cannot be read.
+    pub fn examine(&self, repair: bool) -> Result<Vec<Finding>> {
+        self.at_home(|| {
+            let mut findings = self.compare(repair)?;
+            if repair {
+                firewalld::let_through(&plan::bridges_in_use(&self.state()?));
+            }
+            if let Some(record) = self.node()? {
+                findings.extend(nodes_of_one_address(&record));
+                findings.extend(clashes(&record, &self.surroundings(record.intent.data_path_address)?.routes));
+                findings.extend(self.mesh_over_ipv6(&record)?);
+                findings.extend(self.unreachable(&record));
+                findings.extend(self.spoilt_checksums(&record, repair)?);
+            }
+            findings.extend(self.diagnose()?);
+            findings.extend(connections());
+            Ok(findings)
+        })
+    }
+
+    /// What is wrong with the machine itself, whatever runs on it: its firewall, and limits that are too low.
+    ///
+    /// # Errors
+    /// The kernel cannot be read.
+    pub fn examine_machine(&self) -> Result<Vec<Finding>> {
+        let mut findings = self.diagnose()?;
+        findings.extend(connections());
+        findings.extend(few_neighbours(&too_small(|path| sysctl::read(path).ok())));
+        findings.extend(few_descriptors(have_descriptors()));
+        Ok(findings)
+    }
+
+    /// Where the kernel is not as planned.
+    fn compare(&self, repair: bool) -> Result<Vec<Finding>> {
+        let _lock = self.paths.hold()?;
+        if repair {
+            // It is tried again.
+            remove_replaced(&self.paths.unguarded())?;
+            remove_replaced(&self.paths.untimed())?;
+        }
+        let state = self.state()?;
+        let mut linux = Linux::new(&self.paths);
+        let (_, ops) = self.look(&state, &mut Vigil::default(), &mut linux)?;
+        let mut report = NodeReport::default();
+        if repair && !ops.is_empty() {
+            self.repair(&state, false, &mut Vigil::default(), &mut linux, &mut report)?;
+        }
+        let is_repaired = repair && report.failures.is_empty();
+        let remedy = match (repair, state.node.is_some()) {
+            (false, true) => "nothing, if it is gone in ten seconds; `--repair` puts it right at once",
+            (false, false) => "`--repair` puts it right, and so does the next container that is started",
+            (true, _) => "see what could not be repaired",
+        };
+        let failures = report.failures.iter().map(|failure| {
+            Finding::new(
+                format!("it could not be repaired: {}", chain_of(&failure.error)),
+                "remove what stands in its way",
+            )
+        });
+        let differences = ops.iter().map(|op| Finding {
+            problem: op.to_string(),
+            remedy: if is_repaired { String::new() } else { remedy.to_owned() },
+            repaired: is_repaired,
+            silent_node: None,
+        });
+        Ok(differences.chain(failures).collect())
+    }
+
+    /// Where clients of this node do not come in over IPv6 at published ports of services, though the mesh has it.
+    fn mesh_over_ipv6(&self, record: &NodeRecord) -> Result<Option<Finding>> {
+        if record.intent.services.iter().all(|service| service.ports.is_empty()) {
+            return Ok(None);
+        }
+        let state = self.state()?;
+        let is_refused = state.mesh_ipv6_address().is_some() && state.kernel.ipv6.filters_bridged;
+        Ok(is_refused.then(|| {
+            Finding::new(
+                "published ports of services are refused at ::1: bridged frames pass the rules of IPv6 here (br_netfilter)",
+                "nothing, if clients go on to 127.0.0.1; else sysctl -w net.bridge.bridge-nf-call-ip6tables=0",
+            )
+        }))
+    }
+
+    /// Nodes that do not answer through the tunnels, or not to packets as large as they may be.
+    fn unreachable(&self, record: &NodeRecord) -> Vec<Finding> {
+        let mut ways: BTreeMap<Place, (u32, BTreeMap<Ipv4Addr, Ipv4Addr>)> = BTreeMap::new();
+        let mut known = Vec::new();
+        // All nodes are on the mesh's network; where it is missing, others do.
+        let mut networks: Vec<&OverlayIntent> = record.intent.networks.iter().collect();
+        networks.sort_by_key(|network| !network.ingress);
+        for network in networks.into_iter().filter(|network| network.lb_address.is_some()) {
+            for (node, balancer) in balancers(record, network) {
+                if !known.contains(&node) {
+                    known.push(node);
+                    let way = ways.entry(plan::balancer_place(network));
+                    way.or_insert_with(|| (record.mtu(network), BTreeMap::new())).1.insert(balancer, node);
+                }
+            }
+        }
+        let linux = Linux::new(&self.paths);
+        let (mut findings, mut reached) = (Vec::new(), Vec::new());
+        for (place, (mtu, balancers)) in &ways {
+            let targets: Vec<Ipv4Addr> = balancers.keys().copied().collect();
+            let heard = linux.inside(place, || probe(&targets, *mtu)).map_err(|error| chain_of(&error));
+            let heard = heard.and_then(|heard| heard.map_err(|error| error.to_string()));
+            match heard {
+                Ok(heard) => {
+                    for (balancer, node) in balancers {
+                        let heard = heard.get(balancer).copied().unwrap_or_default();
+                        findings.extend(silence(heard, *node, record.intent.data_path_port, *mtu));
+                        reached.extend(heard.large.then_some(*node));
+                    }
+                }
+                Err(reason) => findings.push(Finding::new(
+                    format!("the ways to {} other nodes cannot be tried from {place}: {reason}", balancers.len()),
+                    "`--repair`, if the namespace is missing",
+                )),
+            }
+        }
+        findings.extend(reached_in_pieces(record, &reached));
+        findings
+    }
+
+    /// Some virtual network cards make wrong checksums for what is in a tunnel: pings come through, and nothing else does.
+    fn spoilt_checksums(&self, record: &NodeRecord, repair: bool) -> Result<Option<Finding>> {
+        // Where it cannot be tried, that is told already.
+        let are_spoilt = || matches!(self.are_checksums_spoilt(record), Ok(Some(true)));
+        if !are_spoilt() {
+            return Ok(None);
+        }
+        let mut finding = Finding::new(
+            "TCP and UDP from here reach no other node through the tunnels, pings do: their checksums are spoilt on the way out",
+            "`--repair` has the kernel make them for overlays, in place of the network card",
+        );
+        if repair {
+            self.make_checksums(record)?;
+            finding.repaired = !are_spoilt();
+            finding.remedy = match finding.repaired {
+                true => String::new(),
+                false => "see whether a firewall between the nodes, or on them, lets only pings through".to_owned(),
+            };
+        }
+        Ok(Some(finding))
+    }
+
+    /// Whether only pings reach some other nodes through the tunnels; `None` where none of them answers.
+    fn are_checksums_spoilt(&self, record: &NodeRecord) -> Result<Option<bool>> {
+        let Some((place, neighbours)) = neighbours(record) else { return Ok(None) };
+        let failed = |source| Error::Observe { what: "answers of other nodes", place: place.to_string(), source };
+        Linux::new(&self.paths).inside(&place, || are_datagrams_spoilt(&neighbours))?.map_err(failed)
+    }
+
+    /// Has the kernel make the checksums of what is in the tunnels, those that come later among them.
+    fn make_checksums(&self, record: &NodeRecord) -> Result<()> {
+        let (state, linux) = (self.state()?, Linux::new(&self.paths));
+        let marker = self.paths.checksums();
+        std::fs::write(&marker, []).map_err(FileError::context("write", marker))?;
+        for network in &record.intent.networks {
+            let made = linux.make_checksums(&state.overlay_place(&network.id), names::OVERLAY_VXLAN);
+            if let Err(failure) = made {
+                tracing::warn!(%failure, network.name = network.name, "its checksums are still left to the network card");
+            }
+        }
+        Ok(())
+    }
+
+    /// Tries whether datagrams reach some other nodes through the tunnels; where only pings do, the kernel makes the checksums from
+    /// then on. Returns whether any of those nodes has answered.
+    ///
+    /// # Errors
+    /// It cannot be tried.
+    pub fn try_checksums(&self) -> Result<bool> {
+        let Some(record) = self.node()? else { return Ok(false) };
+        let are_spoilt = self.are_checksums_spoilt(&record)?;
+        if are_spoilt == Some(true) {
+            tracing::warn!(
+                "this machine's network card spoils checksums in tunnels: the kernel makes them from now on"
+            );
+            self.make_checksums(&record)?;
+        }
+        Ok(are_spoilt.is_some())
+    }
+}
+
+/// So many others are asked whether datagrams reach them: should all nodes ask at once, nobody gets more than he answers.
+const NEIGHBOURS: usize = 3;
+
+/// The balancers of the nodes whose addresses follow this one's, and the place from which they are reached.
+fn neighbours(record: &NodeRecord) -> Option<(Place, Vec<Ipv4Addr>)> {
+    let balanced = record.intent.networks.iter().filter(|network| network.lb_address.is_some());
+    let network = balanced.max_by_key(|network| network.ingress)?;
+    let mut others = balancers(record, network);
+    others.sort_by_key(|(node, _)| (*node < record.intent.data_path_address, *node));
+    let nearest = others.into_iter().map(|(_, balancer)| balancer).take(NEIGHBOURS);
+    Some((plan::balancer_place(network), nearest.collect()))
+}
+
+/// The other nodes' balancers on a network, by node.
+fn balancers(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv4Addr)> {
+    let own = record.intent.data_path_address;
+    let balancers = record.intent.endpoints.of(&network.id, None).filter(|endpoint| endpoint.names.is_empty());
+    balancers.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != own).collect()
+}
+
+/// Nodes that say that they have the same address: each gets what is meant for the other.
+fn nodes_of_one_address(record: &NodeRecord) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for network in record.intent.networks.iter().filter(|network| network.ingress) {
+        let mut count: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
+        for (node, _) in balancers(record, network) {
+            *count.entry(node).or_default() += 1;
+        }
+        for (node, count) in count.into_iter().filter(|(_, count)| *count > 1) {
+            findings.push(Finding::new(
+                format!("{count} nodes have the address {node}"),
+                "give each its own, and have it join again with --advertise-addr",
+            ));
+        }
+    }
+    findings
+}
+
+/// Overlays with addresses that this machine reaches elsewhere: it may have joined since they were made.
+fn clashes(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding> {
+    // Two halves of everything are a default route, as tunnels set it.
+    let routes = || routes.iter().filter(|route| route.prefix_len() > 1);
+    let mut findings = Vec::new();
+    for network in &record.intent.networks {
+        for (subnet, _) in network.subnets() {
+            if let Some(route) = routes().find(|route| route.contains(&subnet) || subnet.contains(*route)) {
+                findings.push(Finding::new(
+                    format!(
+                        "subnet {subnet} of network {} overlaps with {route}, which this machine reaches elsewhere: its \
+                         containers on the network do not",
+                        network.name
+                    ),
+                    "make the network anew with another --subnet",
+                ));
+            }
+        }
+    }
+    findings
+}
+
+fn silence(heard: Heard, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
+    match heard {
+        Heard { small: false, large: false } => Some(Finding {
+            problem: format!("node {node} does not answer through the tunnel"),
+            remedy: format!("see whether it is up, and open {port}/udp between the nodes, in both directions"),
+            repaired: false,
+            silent_node: Some(node),
+        }),
+        Heard { large: false, .. } => Some(Finding::new(
+            format!("packets of {mtu} octets do not come through the tunnel to node {node}, smaller ones do"),
+            ONE_MTU,
+        )),
+        Heard { .. } => None,
+    }
+}
+
+/// What to do where packets are longer than the links between nodes allow.
+const ONE_MTU: &str = "give the links between the nodes one MTU, or networks a smaller one: `network create --opt \
+                       com.docker.network.driver.mtu=1400`";
+
+/// Of nodes that answer through the tunnels, those to which the tunnels' packets go in pieces: that takes time, and many a
+/// firewall drops them. The kernel allows it for tunnels, so the nodes are asked beside them; who does not answer pings is left out.
+fn reached_in_pieces(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
+    let longest = record.intent.networks.iter().map(|network| record.outer_length(network)).max();
+    let Some(length) = longest.filter(|_| !nodes.is_empty()) else { return Vec::new() };
+    let heard = probe(nodes, length).unwrap_or_default().into_iter();
+    let in_pieces = heard.filter(|(_, heard)| heard.small && !heard.large);
+    let finding = |(node, _): (Ipv4Addr, Heard)| {
+        Finding::new(
+            format!("packets of {length} octets, as tunnels have, come to node {node} in pieces only"),
+            ONE_MTU,
+        )
+    };
+    in_pieces.map(finding).collect()
+}
+
+/// Whether the kernel soon has no room for new connections.
+fn connections() -> Option<Finding> {
+    let read = |name: &str| sysctl::read(&format!("net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
+    many_connections(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
+}
+
+/// A `limit` of 0 is none.
+fn many_connections(count: u64, limit: u64) -> Option<Finding> {
+    (limit > 0 && count.saturating_mul(100) >= limit.saturating_mul(CONNECTIONS_FULL)).then(|| {
+        Finding::new(
+            format!(
+                "{count} of {limit} connections that the kernel can track are in use; beyond, new ones are dropped"
+            ),
+            format!("sysctl -w net.netfilter.nf_conntrack_max={}", limit.saturating_mul(4)),
+        )
+    })
+}
+
+/// Of the settings that are too `small`, each with what it should be.
+fn few_neighbours(small: &[(String, u32)]) -> Option<Finding> {
+    let settings: Vec<String> = small.iter().map(|(path, least)| format!("{path}={least}")).collect();
+    (!settings.is_empty()).then(|| {
+        Finding::new(
+            "the kernel's table of neighbours is small: among many containers, new connections fail",
+            format!("nothing before joining a swarm, which enlarges it; else sysctl -w {}", settings.join(" ")),
+        )
+    })
+}
+
+fn few_descriptors(most: usize) -> Option<Finding> {
+    (most < DESCRIPTORS_MIN).then(|| {
+        Finding::new(
+            format!("what is started from here may open {most} files: too few for many networks and published ports"),
+            "ulimit -n 1048576 before skep is started, or LimitNOFILE=1048576 in its unit of systemd",
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_does_not_answer_is_told_of() {
+        let node = Ipv4Addr::new(192, 168, 0, 7);
+        let problem = |small, large| silence(Heard { small, large }, node, 4789, 1450).map(|finding| finding.problem);
+        assert_eq!(problem(true, true), None);
+        assert!(problem(false, false).is_some_and(|problem| problem.contains("192.168.0.7 does not answer")));
+        assert!(problem(true, false).is_some_and(|problem| problem.contains("1450 octets")));
+    }
+
+    #[test]
+    fn a_table_of_connections_that_is_nearly_full_is_told_of() {
+        assert!(many_connections(799, 1000).is_none() && many_connections(5, 0).is_none());
+        assert!(many_connections(800, 1000).is_some_and(|it| it.problem.starts_with("800 of 1000") && it.remedy.ends_with("nf_conntrack_max=4000")));
+    }
+
+    #[test]
+    fn low_limits_are_told_of() {
+        assert!(few_descriptors(4096).is_some() && few_descriptors(DESCRIPTORS_MIN).is_none());
+        assert!(few_neighbours(&[]).is_none());
+        assert!(few_neighbours(&[("a/b".to_owned(), 7)]).is_some_and(|it| it.remedy.ends_with("sysctl -w a/b=7")));
+    }
+}

@@ -1,0 +1,74 @@
+//! What differs, in words: each operation says what is not as it should be.
+
+use std::fmt;
+
+use crate::model::op::Op;
+
+impl fmt::Display for Op {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let place = self.place();
+        match self {
+            Self::AddNamespace { .. } => write!(f, "{place} is missing"),
+            Self::RemoveNamespace { .. } => write!(f, "{place} is left over"),
+            Self::AddLink { name, .. } => write!(f, "link {name} is missing in {place}"),
+            Self::RemoveLink { link, .. } => {
+                write!(f, "link {link} in {place} should not be there, or not be as it is")
+            }
+            Self::ChangeLink { name, .. } => write!(f, "link {name} in {place} has other settings"),
+            Self::RaiseLink { link, up, .. } => {
+                write!(f, "link {link} in {place} is {}", if *up { "down" } else { "up" })
+            }
+            Self::AddAddress { link, address, .. } => write!(f, "address {address} is missing on {link} in {place}"),
+            Self::RemoveAddress { link, address, .. } => {
+                write!(f, "address {address} is left over on {link} in {place}")
+            }
+            Self::SetNeighbour { link, address, .. } => {
+                write!(f, "neighbour {address} is missing on {link} in {place}")
+            }
+            Self::RemoveNeighbour { link, address, .. } => {
+                write!(f, "neighbour {address} is left over on {link} in {place}")
+            }
+            Self::SetForwarding { link, mac, node, .. } => {
+                write!(f, "the way to {mac} by node {node} is missing on {link} in {place}")
+            }
+            Self::RemoveForwarding { link, mac, node, .. } => {
+                write!(f, "the way to {mac} by node {node} is left over on {link} in {place}")
+            }
+            Self::AddRoute { route, .. } => {
+                write!(f, "the route to {} over {} is missing in {place}", route.destination, route.link)
+            }
+            Self::RestoreSubnet { link, address, .. } => {
+                write!(f, "the route to {} over {link} is missing in {place}", address.trunc())
+            }
+            Self::OpenPort { link, .. } => write!(f, "link {link} in {place} is kept from frames by its bridge"),
+            Self::Unpin { link, mac, .. } => write!(f, "frames for {mac} are led to {link} in {place}, wherever it is"),
+            Self::RemoveRoute { route, .. } => {
+                write!(f, "the route to {} over {} is left over in {place}", route.destination, route.link)
+            }
+            Self::AddWayBack { way, .. } => write!(f, "the way back to {} is missing in {place}", way.entry),
+            Self::RemoveWayBack { way, .. } => write!(f, "the way back to {} is left over in {place}", way.entry),
+            Self::SetFirewall { .. } | Self::AmendFirewall { .. } => {
+                write!(f, "the rules in {place} are missing, or were changed")
+            }
+            Self::RemoveFirewall { .. } => write!(f, "the rules in {place} are left over"),
+            Self::SetSealing { .. } => {
+                write!(f, "the keys of encrypted networks in {place} are missing, or were changed")
+            }
+            Self::SetSysctls { values, .. } => {
+                let said = values.iter().map(|(name, value)| format!("{name} in {place} is not {value}"));
+                f.write_str(&said.collect::<Vec<_>>().join(", "))
+            }
+            Self::AddService { mark, .. } => write!(f, "virtual service {mark:#x} is missing in {place}"),
+            Self::SetBalance { mark, .. } => {
+                write!(f, "virtual service {mark:#x} in {place} spreads connections another way")
+            }
+            Self::RemoveService { mark, .. } => write!(f, "virtual service {mark:#x} is left over in {place}"),
+            Self::SetBackend { mark, backend, .. } => {
+                write!(f, "virtual service {mark:#x} in {place} does not lead to {backend} as it should")
+            }
+            Self::RemoveBackend { mark, backend, .. } => {
+                write!(f, "virtual service {mark:#x} in {place} still leads to {backend}")
+            }
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! From what is to what should be: the operations, in order. Pure.
+//!
+//! Used by every change. Order: what carries traffic to things goes before the things, removals
+//! (and drains) before additions; namespaces first of what comes and last of what goes; rules are in place
+//! before a link comes up. Properties (tested): nothing to do when nothing differs; carrying the
+//! operations out reaches the plan.
+
+use crate::model::op::Op;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use crate::model::intent::Balance;
+use crate::model::{Family, Layer, Link, LinkKind, Place, Plan, Space};
+
+/// What has to be done for `observed` to become `desired`.
+pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
+    let mut ops = Vec::new();
+    let nothing = Space::default();
+    for place in desired.places.keys().filter(|place| !observed.places.contains_key(place)) {
+        if let Place::Named(name) = place {
+            ops.push(Op::AddNamespace { name: name.clone() });
+        }
+    }
+    let mut places: Vec<&Place> = observed.places.keys().chain(desired.places.keys()).collect();
+    places.sort();
+    places.dedup();
+    let pairs = places.into_iter().map(|place| {
+        let (old, new) = (observed.places.get(place), desired.places.get(place));
+        (place, old.unwrap_or(&nothing), new.unwrap_or(&nothing))
+    });
+    let pairs: Vec<(&Place, &Space, &Space)> = pairs.collect();
+    for (place, old, new) in &pairs {
+        remove_links(place, old, new, is_sealed, &mut ops);
+    }
+    for (place, old, new) in &pairs {
+        remove_traffic(place, old, new, &mut ops);
+    }
+    for (place, old, new) in &pairs {
+        replace_rules(place, old, new, &mut ops);
+    }
+    for (place, old, new) in &pairs {
+        let goes = *place != &Place::Host && !desired.places.contains_key(place);
+        // A bridge goes with its namespace: the kernel takes some 30 milliseconds for each link.
+        let is_spared = |link: &Link| link.kind == LinkKind::Loopback || goes && link.kind == LinkKind::Bridge;
+        remove_links(place, old, new, |link| !is_spared(link) && !is_sealed(link), &mut ops);
+    }
+    for (place, old, new) in &pairs {
+        set_defaults(place, old, new, &mut ops);
+    }
+    for (place, old, new) in &pairs {
+        add_links(place, old, new, desired, &mut ops);
+    }
+    for (place, old, new) in &pairs {
+        add_content(place, old, new, &mut ops);
+    }
+    for (place, old, new) in &pairs {
+        add_traffic(place, old, new, &mut ops);
+    }
+    for place in observed.places.keys().filter(|place| !desired.places.contains_key(place)) {
+        if let Place::Named(name) = place {
+            ops.push(Op::RemoveNamespace { name: name.clone() });
+        }
+    }
+    ops
+}
+
+/// Whether the link has to be made anew.
+fn replaced(old: &Link, new: &Link) -> bool {
+    old.kind != new.kind
+}
+
+/// Whether a link that stays, or comes, has to be changed.
+fn changed(old: &Link, new: &Link) -> bool {
+    (new.mac.is_some() && old.mac != new.mac)
+        || (new.mtu.is_some() && old.mtu != new.mtu)
+        || (new.master.is_some() && old.master != new.master)
+        || old.port != new.port
+}
+
+/// Links of `old` that go, alone or to be made anew: what hangs on them goes by itself.
+fn survives(name: &str, old: &Space, new: &Space) -> bool {
+    match (old.links.get(name), new.links.get(name)) {
+        (Some(old), Some(new)) => !replaced(old, new),
+        _ => false,
+    }
+}
+
+/// Whether one of a service's backends goes on serving. Where none does, the old ones go, or drain, when the new ones are there:
+/// clients come all the while.
+fn stays_served(old: &BTreeMap<Ipv4Addr, u32>, new: &BTreeMap<Ipv4Addr, u32>) -> bool {
+    new.iter().all(|(_, weight)| *weight == 0)
+        || new.iter().any(|(backend, weight)| *weight > 0 && old.get(backend).is_some_and(|weight| *weight > 0))
+}
+
+fn remove_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+    let at = || place.clone();
+    for (mark, backends) in &old.services {
+        let Some(wanted) = new.services.get(mark) else {
+            ops.push(Op::RemoveService { place: at(), mark: *mark });
+            continue;
+        };
+        if stays_served(backends, wanted) {
+            part_with_backends(place, *mark, backends, wanted, ops);
+        }
+    }
+    let stays = |link: &String| survives(link, old, new);
+    for ((link, address), mac) in &old.neighbours {
+        if stays(link) && !new.neighbours.contains_key(&(link.clone(), *address)) {
+            ops.push(Op::RemoveNeighbour { place: at(), link: link.clone(), address: *address, mac: *mac });
+        }
+    }
+    for ((link, mac), node) in &old.forwarding {
+        if stays(link) && new.forwarding.get(&(link.clone(), *mac)) != Some(node) {
+            ops.push(Op::RemoveForwarding { place: at(), link: link.clone(), mac: *mac, node: *node });
+        }
+    }
+    for route in old.routes.difference(&new.routes).filter(|route| stays(&route.link)) {
+        ops.push(Op::RemoveRoute { place: at(), route: route.clone() });
+    }
+    for way in old.ways_back.difference(&new.ways_back).filter(|way| stays(&way.link)) {
+        ops.push(Op::RemoveWayBack { place: at(), way: way.clone() });
+    }
+    for (link, address) in old.addresses.difference(&new.addresses).filter(|(link, _)| stays(link)) {
+        ops.push(Op::RemoveAddress { place: at(), link: link.clone(), address: *address });
+    }
+    let gone = |layer: &Layer| old.table(*layer).is_some() && new.table(*layer).is_none();
+    ops.extend(Layer::ALL.into_iter().filter(gone).map(|layer| Op::RemoveFirewall { place: at(), layer }));
+}
+
+/// Rules of a namespace whose links stay: they may lead traffic away from what goes, and wait for nothing that comes.
+/// What they leave to IPVS has to be known there, or clients are refused whom rules have served until now.
+fn replace_rules(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+    set_services(place, old, new, |mark| service_comes_first(old, new, mark), ops);
+    set_firewalls(place, old, new, |layer| rules_come_first(old, new, layer), ops);
+}
+
+/// Brings the tables of the chosen layers to their rules, where they differ.
+fn set_firewalls(place: &Place, old: &Space, new: &Space, chosen: impl Fn(Layer) -> bool, ops: &mut Vec<Op>) {
+    for layer in Layer::ALL.into_iter().filter(|layer| chosen(*layer)) {
+        let before = old.table(layer);
+        if let Some(firewall) = new.table(layer).filter(|wanted| before != Some(*wanted)) {
+            let before = before.and_then(|firewall| firewall.ruleset.clone());
+            let ruleset = firewall.ruleset.clone().unwrap_or_default();
+            ops.push(Op::SetFirewall { place: place.clone(), ruleset, before });
+        }
+    }
+}
+
+fn rules_come_first(old: &Space, new: &Space, layer: Layer) -> bool {
+    old.table(layer).is_some() && new.links.keys().all(|link| survives(link, old, new))
+}
+
+fn service_comes_first(old: &Space, new: &Space, mark: u32) -> bool {
+    !old.services.contains_key(&mark) && rules_come_first(old, new, Family::Ipv4.into())
+}
+
+/// Removes the backends that go, and lets those that drain end what they have.
+fn part_with_backends(
+    place: &Place,
+    mark: u32,
+    old: &BTreeMap<Ipv4Addr, u32>,
+    new: &BTreeMap<Ipv4Addr, u32>,
+    ops: &mut Vec<Op>,
+) {
+    for (backend, weight) in old {
+        let (place, backend) = (place.clone(), *backend);
+        match new.get(&backend) {
+            None => ops.push(Op::RemoveBackend { place, mark, backend }),
+            Some(0) if *weight != 0 => ops.push(Op::SetBackend { place, mark, backend, weight: 0 }),
+            Some(_) => {}
+        }
+    }
+}
+
+/// Whether it is the tunnel of an encrypted overlay, which must not outlast the rules that seal.
+fn is_sealed(link: &Link) -> bool {
+    matches!(link.kind, LinkKind::Vxlan { sealed: true, .. })
+}
+
+/// Those of the chosen links that go. One end of a pair of veths takes the other along; that both are named is fine.
+fn remove_links(place: &Place, old: &Space, new: &Space, chosen: impl Fn(&Link) -> bool, ops: &mut Vec<Op>) {
+    for (name, link) in &old.links {
+        if chosen(link) && !survives(name, old, new) {
+            ops.push(Op::RemoveLink { place: place.clone(), link: name.clone() });
+        }
+    }
+}
+
+/// Settings of the namespace, which new links inherit, and what has to be sealed before a tunnel leads anywhere.
+fn set_defaults(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+    let before = old.sealing.clone().unwrap_or_default();
+    if let Some(sealing) = new.sealing.clone().filter(|sealing| !sealing.is_met_by(&before)) {
+        ops.push(Op::SetSealing { place: place.clone(), sealing, before });
+    }
+    let is_early = |name: &str| link_of(name, new).is_none() && !comes_with_rules(name);
+    let differs = |name: &str, value: &String| is_early(name) && old.sysctls.get(name) != Some(value);
+    set_sysctls(place, new, differs, ops);
+}
+
+fn set_sysctls(place: &Place, new: &Space, differs: impl Fn(&str, &String) -> bool, ops: &mut Vec<Op>) {
+    let values = new.sysctls.iter().filter(|(name, value)| differs(name, value));
+    let values: BTreeMap<String, String> = values.map(|(name, value)| (name.clone(), value.clone())).collect();
+    if !values.is_empty() {
+        ops.push(Op::SetSysctls { place: place.clone(), values });
+    }
+}
+
+/// Whether a setting may be missing until the first rules have had the kernel load its module.
+fn comes_with_rules(sysctl: &str) -> bool {
+    sysctl.starts_with("net/netfilter/")
+}
+
+/// The link whose setting this is.
+fn link_of<'a>(sysctl: &str, space: &'a Space) -> Option<&'a String> {
+    sysctl.split('/').find_map(|part| space.links.get_key_value(part)).map(|(link, _)| link)
+}
+
+fn add_links(place: &Place, old: &Space, new: &Space, desired: &Plan, ops: &mut Vec<Op>) {
+    // Bridges first: they are what the others become ports of.
+    let rank = |link: &Link| u8::from(link.kind != LinkKind::Bridge);
+    let mut links: Vec<(&String, &Link)> = new.links.iter().collect();
+    links.sort_by_key(|(name, link)| (rank(link), *name));
+    for (name, link) in links {
+        let fresh = !survives(name, old, new);
+        let inner = matches!(link.kind, LinkKind::Veth { outer: false, .. });
+        if fresh && !inner && link.kind != LinkKind::Loopback {
+            let inner_mac = match &link.kind {
+                LinkKind::Veth { peer: Some((other, peer)), .. } => {
+                    desired.places.get(other).and_then(|space| space.links.get(peer)).and_then(|peer| peer.mac)
+                }
+                _ => None,
+            };
+            ops.push(Op::AddLink { place: place.clone(), name: name.clone(), link: link.clone(), inner_mac });
+        }
+        let change = match old.links.get(name).filter(|_| !fresh) {
+            Some(before) => changed(before, link),
+            None => link.master.is_some(),
+        };
+        if change {
+            ops.push(Op::ChangeLink { place: place.clone(), name: name.clone(), link: link.clone() });
+        }
+    }
+}
+
+fn add_content(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+    let at = || place.clone();
+    let kept = |link: &String| survives(link, old, new);
+    // A link made anew brings its settings back to their defaults. Of them depends which addresses it may have.
+    let differs = |name: &str, value: &String| {
+        link_of(name, new).is_some_and(|link| !kept(link) || old.sysctls.get(name) != Some(value))
+    };
+    set_sysctls(place, new, differs, ops);
+    for (link, address) in &new.addresses {
+        if !(kept(link) && old.addresses.contains(&(link.clone(), *address))) {
+            ops.push(Op::AddAddress { place: at(), link: link.clone(), address: *address });
+        }
+    }
+    for ((link, address), mac) in &new.neighbours {
+        if !(kept(link) && old.neighbours.get(&(link.clone(), *address)) == Some(mac)) {
+            ops.push(Op::SetNeighbour { place: at(), link: link.clone(), address: *address, mac: *mac });
+        }
+    }
+    for ((link, mac), node) in &new.forwarding {
+        if !(kept(link) && old.forwarding.get(&(link.clone(), *mac)) == Some(node)) {
+            ops.push(Op::SetForwarding { place: at(), link: link.clone(), mac: *mac, node: *node });
+        }
+    }
+    set_firewalls(place, old, new, |layer| !rules_come_first(old, new, layer), ops);
+    set_sysctls(place, new, |name, value| comes_with_rules(name) && old.sysctls.get(name) != Some(value), ops);
+}
+
+fn add_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+    let at = || place.clone();
+    let kept = |link: &String| survives(link, old, new);
+    for (name, link) in &new.links {
+        let before = old.links.get(name).filter(|_| kept(name));
+        if before.map_or(link.up, |before| before.up != link.up) {
+            ops.push(Op::RaiseLink { place: at(), link: name.clone(), up: link.up });
+        }
+    }
+    for route in &new.routes {
+        if !(kept(&route.link) && old.routes.contains(route)) {
+            ops.push(Op::AddRoute { place: at(), route: route.clone() });
+        }
+    }
+    for way in &new.ways_back {
+        if !(kept(&way.link) && old.ways_back.contains(way)) {
+            ops.push(Op::AddWayBack { place: at(), way: way.clone() });
+        }
+    }
+    set_services(place, old, new, |mark| !service_comes_first(old, new, mark), ops);
+}
+
+/// Brings the chosen virtual services to their backends.
+fn set_services(place: &Place, old: &Space, new: &Space, chosen: impl Fn(u32) -> bool, ops: &mut Vec<Op>) {
+    let at = || place.clone();
+    for (mark, backends) in new.services.iter().filter(|(mark, _)| chosen(**mark)) {
+        let before = old.services.get(mark);
+        if before.is_none() {
+            ops.push(Op::AddService { place: at(), mark: *mark });
+        }
+        let known = if before.is_some() { old.balances.get(mark).copied() } else { Some(Balance::default()) };
+        if let Some(balance) = new.balances.get(mark).copied().filter(|balance| known != Some(*balance)) {
+            ops.push(Op::SetBalance { place: at(), mark: *mark, balance });
+        }
+        for (backend, weight) in backends {
+            let known = before.and_then(|before| before.get(backend));
+            let drained = *weight == 0 && known.is_some();
+            if known != Some(weight) && !drained {
+                ops.push(Op::SetBackend { place: at(), mark: *mark, backend: *backend, weight: *weight });
+            }
+        }
+        if let Some(replaced) = before.filter(|before| !stays_served(before, backends)) {
+            part_with_backends(place, *mark, replaced, backends, ops);
+        }
+    }
+}
+
+mod describe;
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,60 @@
+//! What the kernel does by itself, and so is in no plan, but can be taken from it: the routes to its addresses' subnets, that
+//! bridges use their ports, and that they learn who is where.
+//!
+//! Used where everything is looked at. Containers' namespaces are left to them.
+
+use std::collections::BTreeSet;
+
+use crate::error::{Error, Result};
+use crate::kernel::netlink::route;
+use crate::model::ids::MacAddress;
+use crate::model::op::Op;
+use crate::model::{LinkKind, Place, Plan, Space};
+use crate::reconcile::linux::Linux;
+use crate::reconcile::observe;
+
+/// What it takes for all that to be so in one namespace, which is like `seen` and is to be as in `desired`.
+pub(crate) fn restore(linux: &mut Linux, place: &Place, seen: &Space, desired: &Plan) -> Result<Vec<Op>> {
+    let Some(wanted) = desired.places.get(place) else { return Ok(Vec::new()) };
+    let mut ops = Vec::new();
+    for (link, address) in observe::unrouted(linux, place, seen)? {
+        if wanted.addresses.contains(&(link.clone(), address.into())) {
+            ops.push(Op::RestoreSubnet { place: place.clone(), link, address });
+        }
+    }
+    for (name, port) in seen.links.iter().filter(|(_, link)| link.shut) {
+        // A bridge that is down uses none, and one that gets a port uses it.
+        let bridge = port.master.as_ref().and_then(|bridge| seen.links.get(bridge));
+        if bridge.is_some_and(|it| it.up) && wanted.links.get(name).is_some_and(|it| it.master == port.master) {
+            ops.push(Op::OpenPort { place: place.clone(), link: name.clone() });
+        }
+    }
+    ops.extend(pinned(linux, place, wanted, desired)?);
+    Ok(ops)
+}
+
+/// Removes the entries by which our bridges do not learn where somebody of ours is. Those for others are their maker's business.
+fn pinned(linux: &mut Linux, place: &Place, wanted: &Space, desired: &Plan) -> Result<Vec<Op>> {
+    let behind_ports = wanted.links.values().filter(|link| link.master.is_some()).filter_map(|link| match &link.kind {
+        LinkKind::Veth { peer: Some((other, peer)), .. } => desired.places.get(other)?.links.get(peer)?.mac,
+        _ => None,
+    });
+    let ours: BTreeSet<MacAddress> = behind_ports.chain(wanted.forwarding.keys().map(|(_, mac)| *mac)).collect();
+    if ours.is_empty() {
+        return Ok(Vec::new());
+    }
+    let failed = |source| Error::Observe { what: "entries of bridges", place: place.to_string(), source };
+    let (socket, mut ops) = (linux.route(place)?, Vec::new());
+    for entry in route::fixed_entries(socket).map_err(failed)? {
+        let mac = MacAddress(entry.mac);
+        if ours.contains(&mac)
+            && let Some(bridge) = route::link_at(socket, entry.bridge).map_err(failed)?
+            && let Some(link) = route::link_at(socket, entry.link).map_err(failed)?
+            && wanted.links.contains_key(&bridge.name)
+            && link.mac != Some(entry.mac)
+        {
+            ops.push(Op::Unpin { place: place.clone(), link: link.name, is_bridge: entry.link == entry.bridge, mac });
+        }
+    }
+    Ok(ops)
+}

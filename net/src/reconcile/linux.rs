@@ -1,0 +1,622 @@
+//! The real kernel: sockets in every namespace, and each operation as its call.
+//!
+//! Made anew for each call of [`crate::Net`]. Invariant: a namespace is entered only to open a
+//! socket in it or to write a setting; all else goes through the sockets.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+
+use skep_common::files::FileError;
+
+use crate::error::{Error, Result};
+use crate::files::NetPaths;
+use crate::host::ip_forward;
+use crate::kernel::ipvs;
+use crate::kernel::netlink::policy_routing;
+use crate::kernel::netlink::route;
+use crate::kernel::netlink::route::{KernelLink, LinkChange, NewLink, RouteSocket};
+use crate::kernel::netlink::socket::errno;
+use crate::kernel::netlink::{NetlinkSocket, Protocol};
+use crate::kernel::netns;
+use crate::kernel::nft::conntrack;
+use crate::kernel::nft::conntrack::Connection;
+use crate::kernel::nft::{Hook, change, table};
+use crate::kernel::sysctl::Settings;
+use crate::kernel::{sys, xfrm};
+use crate::model::ids::MacAddress;
+use crate::model::names;
+use crate::model::op::Op;
+use crate::model::ruleset::Ruleset;
+use crate::model::{Family, Layer, Link, LinkKind, Place};
+use crate::reconcile::apply::Kernel;
+
+/// Octets for a thread that only closes.
+const CLOSING_STACK: usize = 64 << 10;
+
+/// The kernel, as seen from the calling thread's namespace.
+#[derive(Debug)]
+pub(crate) struct Linux {
+    paths: NetPaths,
+    sockets: BTreeMap<(Place, Protocol), NetlinkSocket>,
+    routing: BTreeMap<Place, RouteSocket>,
+    ipvs_family: Option<Option<u16>>,
+    /// Of the links that were seen since the last one came or went.
+    indices: BTreeMap<(Place, String), u32>,
+}
+
+impl Drop for Linux {
+    /// Whoever closes a socket of netfilter waits until every processor has let go of the rules that were removed last, some ten
+    /// milliseconds. Nobody has to who is done.
+    fn drop(&mut self) {
+        let sockets: Vec<NetlinkSocket> = std::mem::take(&mut self.sockets).into_values().collect();
+        if !sockets.is_empty() {
+            let closing = std::thread::Builder::new().name("skep-close".to_owned()).stack_size(CLOSING_STACK);
+            // Where no thread can be had, they are closed here.
+            closing.spawn(move || drop(sockets)).ok();
+        }
+    }
+}
+
+impl Linux {
+    pub(crate) fn new(paths: &NetPaths) -> Self {
+        Self {
+            paths: paths.clone(),
+            sockets: BTreeMap::new(),
+            routing: BTreeMap::new(),
+            ipvs_family: None,
+            indices: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn exists(&self, place: &Place) -> bool {
+        match place {
+            Place::Host => true,
+            Place::Named(name) => netns::exists(&self.paths.namespace(name)),
+        }
+    }
+
+    /// The socket in a namespace, opened when first asked for.
+    pub(crate) fn socket(&mut self, place: &Place, protocol: Protocol) -> Result<&NetlinkSocket> {
+        let key = (place.clone(), protocol);
+        if !self.sockets.contains_key(&key) {
+            let opened = self.inside(place, || NetlinkSocket::open(protocol))?;
+            let socket = opened.map_err(|source| Error::Socket { place: place.to_string(), source })?;
+            self.sockets.insert(key.clone(), socket);
+        }
+        match self.sockets.get(&key) {
+            Some(socket) => Ok(socket),
+            None => Err(Error::Socket { place: place.to_string(), source: io::ErrorKind::NotFound.into() }),
+        }
+    }
+
+    /// The routing socket in a namespace, opened when first asked for.
+    pub(crate) fn route(&mut self, place: &Place) -> Result<&RouteSocket> {
+        if !self.routing.contains_key(place) {
+            let opened = self.inside(place, RouteSocket::open)?;
+            let socket = opened.map_err(|source| Error::Socket { place: place.to_string(), source })?;
+            self.routing.insert(place.clone(), socket);
+        }
+        match self.routing.get(place) {
+            Some(socket) => Ok(socket),
+            None => Err(Error::Socket { place: place.to_string(), source: io::ErrorKind::NotFound.into() }),
+        }
+    }
+
+    /// How many netlink messages were sent.
+    pub(crate) fn sent(&self) -> usize {
+        let routing = self.routing.values().map(RouteSocket::sent);
+        self.sockets.values().map(NetlinkSocket::sent).chain(routing).sum()
+    }
+
+    /// Runs something inside a namespace.
+    pub(crate) fn inside<T: Send>(&self, place: &Place, work: impl FnOnce() -> T + Send) -> Result<T> {
+        match place {
+            Place::Host => Ok(work()),
+            Place::Named(name) => netns::in_namespace(&self.paths.namespace(name), work),
+        }
+    }
+
+    /// The number of the IPVS family, if the kernel has it.
+    pub(crate) fn ipvs_family(&mut self) -> Result<Option<u16>> {
+        if let Some(known) = self.ipvs_family {
+            return Ok(known);
+        }
+        let socket = self.socket(&Place::Host, Protocol::Generic)?;
+        let family = ipvs::family(socket).map_err(|source| Error::Observe {
+            what: "generic netlink families",
+            place: Place::Host.to_string(),
+            source,
+        })?;
+        self.ipvs_family = Some(family);
+        Ok(family)
+    }
+
+    /// Whether packets can be sealed here.
+    ///
+    /// # Errors
+    /// Why they cannot.
+    pub(crate) fn try_sealing(&mut self) -> io::Result<()> {
+        match self.socket(&Place::Host, Protocol::Xfrm) {
+            Ok(socket) => xfrm::try_out(socket),
+            Err(Error::Socket { source, .. }) => Err(source),
+            Err(other) => Err(io::Error::other(other)),
+        }
+    }
+
+    /// Forgets tracked connections. That it fails only makes them last until they time out.
+    pub(crate) fn forget(&mut self, place: &Place, is_stale: impl Fn(&Connection) -> bool) {
+        self.forget_of(place, None, is_stale);
+    }
+
+    /// The same, sooner where it is known by whom alone stale ones are answered.
+    pub(crate) fn forget_of(
+        &mut self,
+        place: &Place,
+        answered_by: Option<Ipv4Addr>,
+        is_stale: impl Fn(&Connection) -> bool,
+    ) {
+        let Ok(socket) = self.socket(place, Protocol::Netfilter) else { return };
+        match conntrack::forget(socket, answered_by, is_stale) {
+            Ok(count) => tracing::debug!(%place, count, "forgot connections"),
+            Err(failure) => tracing::debug!(%place, %failure, "connections are not forgotten"),
+        }
+    }
+
+    fn namespace_file(&self, place: &Place) -> PathBuf {
+        match place {
+            Place::Host => PathBuf::from("/proc/thread-self/ns/net"),
+            Place::Named(name) => self.paths.namespace(name),
+        }
+    }
+
+    fn index(&mut self, place: &Place, name: &str) -> Result<Option<u32>> {
+        let key = (place.clone(), name.to_owned());
+        if let Some(index) = self.indices.get(&key) {
+            return Ok(Some(*index));
+        }
+        let link = route::link(self.route(place)?, name);
+        let link = link.map_err(|source| Error::Observe { what: "links", place: place.to_string(), source })?;
+        Ok(link.map(|link| link.index).inspect(|index| _ = self.indices.insert(key, *index)))
+    }
+
+    /// Goes by these indices of links from now on, and asks for others.
+    pub(crate) fn note_indices(&mut self, seen: impl Iterator<Item = ((Place, String), u32)>) {
+        self.indices = seen.collect();
+    }
+
+    /// Does something to a link that has to be there.
+    pub(crate) fn on_link(
+        &mut self,
+        place: &Place,
+        name: &str,
+        operation: impl FnOnce() -> String,
+        work: impl FnOnce(&RouteSocket, u32) -> io::Result<()>,
+    ) -> Result<()> {
+        let index = self.index(place, name)?;
+        let socket = self.route(place)?;
+        let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
+        let result = index.ok_or_else(missing).and_then(|index| work(socket, index));
+        result.map_err(|source| Error::Kernel { operation: operation(), place: place.to_string(), source })
+    }
+
+    /// The index of a link of the host that others are on.
+    fn parent(&mut self, link: &str) -> io::Result<u32> {
+        let index = self.index(&Place::Host, link).map_err(io::Error::other)?;
+        index.ok_or_else(|| io::Error::other(format!("link {link} of this machine is gone")))
+    }
+
+    fn add_link(&mut self, place: &Place, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
+        let failed = |source| Error::Kernel { operation: format!("add link {name}"), place: place.to_string(), source };
+        let mac = link.mac.map(|mac| mac.0);
+        match &link.kind {
+            LinkKind::Bridge => {
+                route::add_link(self.route(place)?, name, mac, link.mtu, &NewLink::Bridge).map_err(failed)
+            }
+            LinkKind::Veth { peer: Some((other, peer)), .. } => {
+                let namespace = File::open(self.namespace_file(other)).map_err(failed)?;
+                let peer_mac = inner_mac.map(|mac| mac.0);
+                let new = NewLink::Veth { peer, peer_mac, peer_namespace: namespace.as_fd() };
+                route::add_link(self.route(place)?, name, mac, link.mtu, &new).map_err(failed)
+            }
+            LinkKind::Vlan(vlan) => {
+                let new = NewLink::Vlan { parent: self.parent(&vlan.link).map_err(failed)?, id: vlan.id };
+                match route::add_link(self.route(place)?, name, mac, link.mtu, &new) {
+                    Err(source) if is_unsupported(&source) => Err(Error::NoSuchLinks { kind: "8021q", source }),
+                    result => result.map_err(failed),
+                }
+            }
+            LinkKind::Shared(parent) => {
+                let index = self.parent(&parent.link).map_err(failed)?;
+                let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
+                let new = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
+                self.add_from_host(place, name, link, parent.sharing.driver().name(), &new)
+            }
+            LinkKind::Vxlan { vni, port, local, sealed } => {
+                let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
+                let new = NewLink::Vxlan {
+                    vni: *vni,
+                    port: *port,
+                    local: *local,
+                    checksums: !*sealed,
+                    namespace: namespace.as_fd(),
+                };
+                // Its packets leave through the host's namespace.
+                match self.add_from_host(place, name, link, "vxlan", &new) {
+                    Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => {
+                        let owner = self.tunnel(|link| link.vni == Some(*vni));
+                        let owner = owner.unwrap_or_else(|| "a tunnel in another namespace".to_owned());
+                        Err(Error::VxlanIdentifierTaken { vni: *vni, owner, source })
+                    }
+                    Ok(()) if self.paths.checksums().exists() => self.make_checksums(place, name),
+                    result => result,
+                }
+            }
+            LinkKind::Loopback | LinkKind::Veth { peer: None, .. } | LinkKind::Other => Ok(()),
+        }
+    }
+
+    /// Makes a link in another namespace, with a name that nobody has at first: kernels before 6.14 take one for taken that
+    /// the host has.
+    fn add_from_host(
+        &mut self,
+        place: &Place,
+        name: &str,
+        link: &Link,
+        kind: &'static str,
+        new: &NewLink<'_>,
+    ) -> Result<()> {
+        let own = names::veth(&place.to_string(), name);
+        let mac = link.mac.map(|mac| mac.0);
+        if let Err(source) = route::add_link(self.route(&Place::Host)?, &own, mac, link.mtu, new) {
+            return Err(match is_unsupported(&source) {
+                true => Error::NoSuchLinks { kind, source },
+                false => Error::Kernel { operation: format!("add link {name}"), place: place.to_string(), source },
+            });
+        }
+        let operation = || format!("name link {name}");
+        self.on_link(place, &own, operation, |socket, index| route::rename_link(socket, index, name))
+    }
+
+    /// Leaves no checksums to what is below a tunnel.
+    pub(crate) fn make_checksums(&self, place: &Place, link: &str) -> Result<()> {
+        let made = self.inside(place, || sys::make_checksums(link))?;
+        made.map_err(|source| Error::Kernel {
+            operation: format!("make the checksums for link {link}"),
+            place: place.to_string(),
+            source,
+        })
+    }
+
+    /// The host's own link of this kind, in words.
+    fn tunnel(&mut self, is_it: impl Fn(&KernelLink) -> bool) -> Option<String> {
+        let links = self.route(&Place::Host).ok().and_then(|socket| route::links(socket).ok())?;
+        links.into_iter().find(is_it).map(|link| format!("link {}", link.name))
+    }
+
+    fn change_link(&mut self, place: &Place, name: &str, link: &Link) -> Result<()> {
+        let master = match &link.master {
+            Some(master) => self.index(place, master)?,
+            None => None,
+        };
+        let change = LinkChange { up: None, mac: link.mac.map(|mac| mac.0), mtu: link.mtu, master };
+        let port = link.master.is_some().then_some(link.port);
+        self.on_link(
+            place,
+            name,
+            || format!("change link {name}"),
+            |socket, index| {
+                route::set_link(socket, index, change)?;
+                port.map_or(Ok(()), |port| route::set_port(socket, index, port.isolated, port.hairpin))
+            },
+        )
+    }
+
+    fn raise_link(&mut self, place: &Place, name: &str, up: bool) -> Result<()> {
+        let change = LinkChange { up: Some(up), ..LinkChange::default() };
+        let operation = || format!("set link {name} {}", if up { "up" } else { "down" });
+        let outcome = self.on_link(place, name, operation, |socket, index| route::set_link(socket, index, change));
+        if !up {
+            return unless_gone(outcome);
+        }
+        match outcome {
+            Err(Error::Kernel { operation, place: at, source }) if errno(&source) == Some(nix::libc::EADDRINUSE) => {
+                let link = route::link(self.route(place)?, name).ok().flatten();
+                Err(match link.and_then(|link| link.port) {
+                    Some(port) => {
+                        let owner = self.tunnel(|other| other.up && other.port == Some(port));
+                        let owner = owner.unwrap_or_else(|| format!("a program (see `ss -ulnp 'sport = :{port}'`)"));
+                        Error::VxlanPortTaken { port, owner, source }
+                    }
+                    // Another link on the same parent has its MAC address.
+                    None => Error::Kernel { operation, place: at, source },
+                })
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn change_route(&mut self, place: &Place, wanted: &crate::model::Route, add: bool) -> Result<()> {
+        let verb = if add { "add" } else { "remove" };
+        let operation = || format!("{verb} route to {} over {}", wanted.destination, wanted.link);
+        let work =
+            |socket: &RouteSocket, index| route::change_route(socket, add, wanted.destination, wanted.gateway, index);
+        if add {
+            self.on_link(place, &wanted.link, operation, work)
+        } else {
+            unless_gone(self.on_link(place, &wanted.link, operation, work))
+        }
+    }
+
+    fn set_sysctls(&mut self, place: &Place, values: &BTreeMap<String, String>) -> Result<()> {
+        for family in [Family::Ipv4, Family::Ipv6] {
+            if *place == Place::Host && values.contains_key(ip_forward::setting(family)) {
+                ip_forward::prepare(&self.paths, family)?;
+            }
+        }
+        let write = |settings: &Settings, (name, value): (&String, &String)| match settings.write(name, value) {
+            Err(failure) if failure.kind() == io::ErrorKind::NotFound && is_optional(name) => Ok(()),
+            Err(source) => {
+                Err(Error::Sysctl { name: name.clone(), value: value.clone(), place: place.to_string(), source })
+            }
+            Ok(()) => Ok(()),
+        };
+        self.inside(place, || {
+            let settings = Settings::default();
+            values.iter().try_for_each(|setting| write(&settings, setting))
+        })?
+    }
+
+    /// A machine that forwards because of us does so no longer than our rules say for whom.
+    fn end_forwarding(&self, place: &Place, layer: Layer) {
+        if let (Place::Host, Layer::Packets(family)) = (place, layer) {
+            ip_forward::end(&self.paths, family);
+        }
+    }
+
+    fn ipvs(
+        &mut self,
+        place: &Place,
+        operation: impl FnOnce() -> String,
+        work: impl FnOnce(&NetlinkSocket, u16) -> io::Result<()>,
+    ) -> Result<()> {
+        let family = self.ipvs_family()?;
+        let socket = self.socket(place, Protocol::Generic)?;
+        let missing = || io::Error::from_raw_os_error(nix::libc::EPROTONOSUPPORT);
+        let result = family.ok_or_else(missing).and_then(|family| work(socket, family));
+        result.map_err(|source| Error::Kernel { operation: operation(), place: place.to_string(), source })
+    }
+}
+
+/// Settings that some kernels have no use for: without IPv6, IPVS or rules for bridged frames, before 4.11.
+pub(crate) fn is_optional(name: &str) -> bool {
+    ["net/ipv6/", "net/ipv4/vs/", "net/bridge/"].iter().any(|part| name.starts_with(part))
+        || matches!(name, "net/ipv4/ip_unprivileged_port_start" | "net/ipv4/ping_group_range")
+}
+
+/// Whether the kernel has no such kind of link.
+fn is_unsupported(failure: &io::Error) -> bool {
+    errno(failure) == Some(nix::libc::EOPNOTSUPP)
+}
+
+/// Whether the kernel has no rules for such a layer, or of such a kind.
+fn has_no_such_rules(failure: &io::Error) -> bool {
+    matches!(errno(failure), Some(nix::libc::ENOENT | nix::libc::EOPNOTSUPP | nix::libc::EAFNOSUPPORT))
+}
+
+/// A removal, which may find nothing there any more.
+fn unless_gone(removal: Result<()>) -> Result<()> {
+    match removal {
+        Err(Error::Kernel { source, .. }) if is_gone(&source) => Ok(()),
+        outcome => outcome,
+    }
+}
+
+fn is_gone(failure: &io::Error) -> bool {
+    matches!(errno(failure), Some(nix::libc::ENODEV | nix::libc::ENOENT | nix::libc::ESRCH | nix::libc::EADDRNOTAVAIL))
+}
+
+fn table_error(place: &Place, failure: table::TableError) -> Error {
+    Error::Firewall { place: place.to_string(), detail: failure.detail, source: failure.source }
+}
+
+impl Kernel for Linux {
+    fn execute(&mut self, op: &Op) -> Result<()> {
+        let outcome = self.carry_out(op);
+        if matches!(op, Op::AddLink { .. } | Op::RemoveLink { .. } | Op::RemoveNamespace { .. }) {
+            // Others come and go with it.
+            self.indices.clear();
+        }
+        outcome
+    }
+}
+
+impl Linux {
+    fn carry_out(&mut self, op: &Op) -> Result<()> {
+        match op {
+            Op::AddNamespace { name } => netns::create(&self.paths.namespace(name)).map(drop),
+            Op::RemoveNamespace { name } => {
+                let gone = Place::Named(name.clone());
+                self.sockets.retain(|(place, _), _| *place != gone);
+                self.routing.remove(&gone);
+                netns::remove(&self.paths.namespace(name))
+            }
+            Op::AddLink { place, name, link, inner_mac } => self.add_link(place, name, link, *inner_mac),
+            Op::ChangeLink { place, name, link } => self.change_link(place, name, link),
+            Op::RaiseLink { place, link, up } => self.raise_link(place, link, *up),
+            Op::RemoveLink { place, link } => {
+                unless_gone(self.on_link(place, link, || format!("remove link {link}"), route::remove_link))
+            }
+            Op::AddAddress { place, link, address } => {
+                let operation = || format!("add address {address} to {link}");
+                match self.on_link(place, link, operation, |socket, index| route::add_address(socket, index, *address))
+                {
+                    // A dump of addresses that change meanwhile may leave out one that is there.
+                    Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => Ok(()),
+                    result => result,
+                }
+            }
+            Op::RemoveAddress { place, link, address } => unless_gone(self.on_link(
+                place,
+                link,
+                || format!("remove address {address} from {link}"),
+                |socket, index| route::remove_address(socket, index, *address),
+            )),
+            Op::AddRoute { place, route } => self.change_route(place, route, true),
+            Op::RestoreSubnet { place, link, address } => self.on_link(
+                place,
+                link,
+                || format!("add route to {} over {link}", address.trunc()),
+                |socket, index| route::add_subnet_route(socket, index, *address),
+            ),
+            Op::OpenPort { place, link } => self.on_link(place, link, || format!("open port {link}"), route::open_port),
+            Op::Unpin { place, link, is_bridge, mac } => {
+                let forget = if *is_bridge { route::disown } else { route::unlearn };
+                let operation = || format!("forget the way to {mac}");
+                unless_gone(self.on_link(place, link, operation, |socket, index| forget(socket, index, mac.0)))
+            }
+            Op::RemoveRoute { place, route } => self.change_route(place, route, false),
+            Op::AddWayBack { place, way } => self.on_link(
+                place,
+                &way.link,
+                || format!("lead answers back over {}", way.entry),
+                |socket, index| policy_routing::add(socket, index, way.entry),
+            ),
+            Op::RemoveWayBack { place, way } => unless_gone(self.on_link(
+                place,
+                &way.link,
+                || format!("lead no answers back over {}", way.entry),
+                |socket, index| policy_routing::remove(socket, index, way.entry),
+            )),
+            Op::SetNeighbour { place, link, address, mac } => self.neighbour(place, link, *address, *mac, true),
+            Op::RemoveNeighbour { place, link, address, mac } => self.neighbour(place, link, *address, *mac, false),
+            Op::SetForwarding { place, link, mac, node } => self.forwarding(place, link, *mac, *node, true),
+            Op::RemoveForwarding { place, link, mac, node } => self.forwarding(place, link, *mac, *node, false),
+            Op::SetSysctls { place, values } => self.set_sysctls(place, values),
+            Op::SetFirewall { place, ruleset, before } => self.set_firewall(place, ruleset, before.as_deref()),
+            Op::AmendFirewall { place, before, ruleset, digest } => {
+                self.amend_firewall(place, before, ruleset, *digest)
+            }
+            Op::RemoveFirewall { place, layer } => {
+                self.end_forwarding(place, *layer);
+                let socket = self.socket(place, Protocol::Netfilter)?;
+                table::remove(socket, *layer).map_err(|failure| table_error(place, failure))
+            }
+            Op::SetSealing { place, sealing, before } => {
+                xfrm::change(self.socket(place, Protocol::Xfrm)?, before, sealing).map_err(|source| Error::Kernel {
+                    operation: "set the keys of encrypted networks".to_owned(),
+                    place: place.to_string(),
+                    source,
+                })
+            }
+            Op::AddService { .. }
+            | Op::SetBalance { .. }
+            | Op::RemoveService { .. }
+            | Op::SetBackend { .. }
+            | Op::RemoveBackend { .. } => self.execute_ipvs(op),
+        }
+    }
+
+    fn set_firewall(&mut self, place: &Place, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
+        if !ruleset.chains.iter().filter_map(|chain| chain.base).any(|base| base.hook == Hook::Forward) {
+            self.end_forwarding(place, ruleset.layer);
+        }
+        let socket = self.socket(place, Protocol::Netfilter)?;
+        if before.is_some_and(|before| change::change(socket, before.digest(), before, ruleset)) {
+            return Ok(());
+        }
+        let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
+        // Without what this kernel does not have, plans are made from then on.
+        let is_unknown = has_no_such_rules(&refused.source);
+        let has_others =
+            || !ruleset.time_outs().is_empty() && table::replace(socket, &ruleset.without_time_outs()).is_ok();
+        let (missing, marker) = match ruleset.layer {
+            Layer::Frames if is_unknown => ("rules for bridges", self.paths.unguarded()),
+            Layer::Packets(_) if is_unknown && has_others() => ("time-outs of services", self.paths.untimed()),
+            _ => return Err(table_error(place, refused)),
+        };
+        tracing::warn!(%refused.source, "this kernel has no {missing}");
+        Ok(std::fs::write(&marker, []).map_err(FileError::context("write", marker))?)
+    }
+
+    fn amend_firewall(
+        &mut self,
+        place: &Place,
+        before: &Ruleset,
+        ruleset: &Ruleset,
+        digest: Option<u64>,
+    ) -> Result<()> {
+        let socket = self.socket(place, Protocol::Netfilter)?;
+        let failed = |source| Error::Firewall { place: place.to_string(), detail: "some rules".to_owned(), source };
+        // Where only elements differ it stays, whatever it is. To ask for it is to list all chains.
+        let digest = digest.or_else(|| Some(before.digest()).filter(|digest| *digest == ruleset.digest()));
+        let digest = digest.map_or_else(|| table::digest(socket, ruleset.layer), |known| Ok(Some(known)));
+        match digest.map_err(failed)? {
+            Some(digest) if change::change(socket, digest, before, ruleset) => Ok(()),
+            _ => Err(failed(std::io::Error::other("the table is not as it was known to be"))),
+        }
+    }
+
+    fn neighbour(&mut self, place: &Place, link: &str, address: IpAddr, mac: MacAddress, set: bool) -> Result<()> {
+        let work = |socket: &RouteSocket, index| route::change_neighbour(socket, set, index, address, mac.0);
+        if set {
+            self.on_link(place, link, || format!("set neighbour {address}"), work)
+        } else {
+            unless_gone(self.on_link(place, link, || format!("remove neighbour {address}"), work))
+        }
+    }
+
+    fn forwarding(&mut self, place: &Place, link: &str, mac: MacAddress, node: Ipv4Addr, set: bool) -> Result<()> {
+        let work = |socket: &RouteSocket, index| route::change_forwarding(socket, set, index, mac.0, node);
+        if set {
+            self.on_link(place, link, || format!("forward {mac} to {node}"), work)
+        } else {
+            unless_gone(self.on_link(place, link, || format!("stop forwarding {mac} to {node}"), work))?;
+            // The bridge has learned it as well; should the address come back elsewhere, frames
+            // would go on into the tunnel.
+            unless_gone(self.on_link(
+                place,
+                link,
+                || format!("unlearn {mac}"),
+                |socket, index| route::unlearn(socket, index, mac.0),
+            ))
+        }
+    }
+
+    fn execute_ipvs(&mut self, op: &Op) -> Result<()> {
+        match op {
+            Op::AddService { place, mark } => self.ipvs(
+                place,
+                || format!("add virtual service {mark:#x}"),
+                |socket, family| {
+                    ipvs::add_service(socket, family, *mark)?;
+                    ipvs::keep_idle_connections(socket, family)
+                },
+            ),
+            Op::SetBalance { place, mark, balance } => self.ipvs(
+                place,
+                || format!("spread the connections of {mark:#x}"),
+                |socket, family| ipvs::set_balance(socket, family, *mark, *balance),
+            ),
+            Op::RemoveService { place, mark } => self.ipvs(
+                place,
+                || format!("remove virtual service {mark:#x}"),
+                |socket, family| ipvs::remove_service(socket, family, *mark),
+            ),
+            Op::SetBackend { place, mark, backend, weight } => self.ipvs(
+                place,
+                || format!("set backend {backend} of {mark:#x}"),
+                |socket, family| ipvs::set_backend(socket, family, *mark, *backend, *weight),
+            ),
+            Op::RemoveBackend { place, mark, backend } => self.ipvs(
+                place,
+                || format!("remove backend {backend} of {mark:#x}"),
+                |socket, family| ipvs::remove_backend(socket, family, *mark, *backend),
+            ),
+            _ => Ok(()),
+        }
+    }
+}

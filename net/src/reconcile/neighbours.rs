@@ -1,0 +1,136 @@
+//! What the kernel knows of neighbours: room for those of many containers, and news of an address that has another holder.
+
+use std::net::IpAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::error::Result;
+use crate::files::NetPaths;
+use crate::kernel::netlink::route;
+use crate::kernel::netlink::route::LinkChange;
+use crate::kernel::sysctl;
+use crate::model::Place;
+use crate::model::op::Op;
+use crate::model::results::Endpoint;
+use crate::model::{ipv6, names};
+use crate::plan;
+use crate::reconcile::apply;
+use crate::reconcile::linux::Linux;
+use crate::state::{NodeRecord, SandboxRecord, State};
+
+/// So long a bridge is given to take up a new port. That is the work of a thread of the kernel's, which has it done at once.
+const CARRIER: Duration = Duration::from_millis(100);
+
+/// How many neighbours all namespaces of a machine may have together (arp(7)), for each family: a container has one for each that
+/// it talks to.
+const LIMITS: [(&str, u32); 3] = [("gc_thresh3", 65_536), ("gc_thresh2", 49_152), ("gc_thresh1", 8192)];
+
+/// Where less is allowed, new connections fail once there are many containers. A namespace that is not the first one has no
+/// such limits of its own.
+pub(crate) fn make_room() {
+    for (path, least) in too_small(|path| sysctl::read(path).ok()) {
+        if let Err(error) = sysctl::write(&path, &least.to_string()) {
+            tracing::warn!(%error, path, "the table of neighbours stays small");
+        }
+    }
+}
+
+/// Has the legs on bridges that a container did not have `before` tell their addresses again: when they came up and did so, their
+/// ports let nothing through yet. Those on overlays tell nobody, so their bridges forget where they knew the address to be.
+pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&SandboxRecord>, linux: &mut Linux) {
+    let is_new = |leg: &Endpoint| before.is_none_or(|before| !before.sandbox.endpoints.contains(leg));
+    for leg in record.sandbox.endpoints.iter().filter(|leg| is_new(leg)) {
+        let told = match leg.overlay {
+            true => unlearn(state, leg, linux),
+            false if leg.is_bridged() && plan::is_announced(state, leg) => announce_leg(record, leg, linux),
+            false => Ok(()),
+        };
+        if let Err(failure) = told {
+            tracing::debug!(%failure, "neighbours learn of an address by themselves");
+        }
+    }
+}
+
+/// A late frame of the address' last holder may have taught the bridge that it is behind the tunnel: a server that only listens would
+/// get nothing for five minutes.
+fn unlearn(state: &State, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
+    let (place, operation) = (state.overlay_place(&leg.network), || format!("unlearn {}", leg.mac));
+    linux.on_link(&place, names::OVERLAY_VXLAN, operation, |socket, tunnel| route::unlearn(socket, tunnel, leg.mac.0))
+}
+
+/// A link tells its addresses whenever it is given a MAC address, also its own (`arp_notify`, `ndisc_notify` in the kernel's ip-sysctl).
+fn announce_leg(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
+    let (id, operation) = (&record.intent.id, || format!("announce {}", leg.interface));
+    linux.on_link(&Place::Host, &names::veth(id.as_str(), leg.network.as_str()), operation, |socket, port| {
+        let end = Instant::now() + CARRIER;
+        while route::link_at(socket, port)?.is_some_and(|port| !port.running) && Instant::now() < end {
+            thread::sleep(Duration::from_micros(100));
+        }
+        Ok(())
+    })?;
+    let inside = Place::Named(names::sandbox_namespace(id));
+    let same = LinkChange { mac: Some(leg.mac.0), ..LinkChange::default() };
+    linux.on_link(&inside, &leg.interface, operation, |socket, link| route::set_link(socket, link, same))
+}
+
+/// For each container, what has it ask anew for the addresses that services have got since `before`. On an overlay an address says
+/// which MAC address it has, but a service's has the balancer's: who knew it as a container's would send to nobody for most of a minute.
+/// The other way round, the balancer passes on what it gets.
+pub(crate) fn outdated(state: &State, before: &NodeRecord, after: &NodeRecord) -> Vec<Vec<Op>> {
+    let mut taken = Vec::new();
+    for (old, new) in after.intent.services.since(&before.intent.services) {
+        if let Some(new) = new
+            && let Some(vip) = new.vip
+            && old.is_none_or(|old| old.vip != new.vip)
+            && let Some(network) = after.overlay(&new.network).filter(|network| !network.ingress)
+        {
+            let beside = state.ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::beside(subnet, vip)));
+            for address in std::iter::once(IpAddr::from(vip)).chain(beside) {
+                taken.push((&network.id, address, names::mac_of(vip)));
+            }
+        }
+    }
+    let of_container = |record: &SandboxRecord| {
+        let mut ops = Vec::new();
+        for &(network, address, mac) in &taken {
+            if let Some(leg) = record.sandbox.endpoints.iter().find(|leg| leg.network == *network) {
+                let place = Place::Named(names::sandbox_namespace(&record.intent.id));
+                ops.push(Op::RemoveNeighbour { place, link: leg.interface.clone(), address, mac });
+            }
+        }
+        ops
+    };
+    state.records().map(of_container).filter(|ops| !ops.is_empty()).collect()
+}
+
+/// Removes what is [`outdated`], with the socket of one container at a time.
+pub(crate) fn forget(paths: &NetPaths, outdated: &[Vec<Op>]) {
+    for ops in outdated {
+        if let Err(failure) = apply::down(&mut Linux::new(paths), ops) {
+            tracing::debug!(%failure, "a container learns of a service's address by itself");
+        }
+    }
+}
+
+/// Which settings there are that allow less, and what they should be.
+pub(crate) fn too_small(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
+    let all = ["ipv4", "ipv6"].into_iter().flat_map(|family| LIMITS.map(|(name, least)| (family, name, least)));
+    let paths = all.map(|(family, name, least)| (format!("net/{family}/neigh/default/{name}"), least));
+    let is_less = |(path, least): &(String, u32)| {
+        read(path).and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|known| known < *least)
+    };
+    paths.filter(is_less).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_families_have_room() {
+        let usual = |path: &str| Some(if path.ends_with('3') { "1024\n" } else { "90000\n" }.to_owned());
+        let small = ["net/ipv4/neigh/default/gc_thresh3", "net/ipv6/neigh/default/gc_thresh3"];
+        assert_eq!(too_small(usual), small.map(|path| (path.to_owned(), 65_536)));
+        assert!(too_small(|_| None).is_empty());
+    }
+}

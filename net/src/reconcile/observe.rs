@@ -1,0 +1,440 @@
+//! Reads the kernel into the plan's own types.
+//!
+//! Used before every change. Looks only where the scope says, and of settings only at those that
+//! the plan asks for. Invariant: observing changes nothing.
+
+use crate::kernel::host_links::host_link;
+use crate::kernel::host_links::ipv4;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+
+use crate::error::{Error, Result};
+use crate::kernel::netlink::Protocol;
+use crate::kernel::netlink::route;
+use crate::kernel::netlink::route::KernelLink;
+use crate::kernel::nft::table;
+use crate::kernel::sysctl::Settings;
+use crate::kernel::{ipvs, netlink, sys, xfrm};
+use crate::model::ids::MacAddress;
+use crate::model::macvlan::{Parent, Vlan};
+use crate::model::names;
+use crate::model::{
+    Family, Firewall, Layer, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Sealing, Space, WayBack,
+};
+use crate::reconcile::linux;
+use crate::reconcile::linux::Linux;
+
+/// The link by which what this thread's namespace sends to the world leaves.
+pub(crate) fn way_out_link() -> Option<String> {
+    way_out(&std::fs::read_to_string("/proc/thread-self/net/route").ok()?).map(str::to_owned)
+}
+
+/// Its MTU, in octets.
+pub(crate) fn way_out_mtu() -> Option<u32> {
+    sys::mtu_of(&way_out_link()?).ok()
+}
+
+/// The link of the first default route in the table that the kernel shows: destination, metric and mask are the second, seventh
+/// and eighth column.
+fn way_out(routes: &str) -> Option<&str> {
+    let defaults = routes.lines().filter_map(|line| {
+        let words: Vec<&str> = line.split_ascii_whitespace().collect();
+        match words.as_slice() {
+            [link, "00000000", _, _, _, _, metric, "00000000", ..] => Some((metric.parse::<u32>().ok()?, *link)),
+            _ => None,
+        }
+    });
+    defaults.min_by_key(|(metric, _)| *metric).map(|(_, link)| link)
+}
+
+/// Whether a link of this thread's namespace is known to be a device: no tunnel, bridge or other that a program has made.
+pub fn is_device(link: &str) -> bool {
+    host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
+}
+
+/// What there is within the scope. What is `known` of namespaces that are the node's alone is taken as it is, but for their
+/// links: there may be thousands of entries, and containers come and go.
+pub(crate) fn observe(linux: &mut Linux, scope: &Scope, desired: &Plan, mut known: Plan) -> Result<Plan> {
+    let mut observed = Plan::default();
+    let mut indices = BTreeMap::new();
+    for (place, reach) in scope {
+        if !linux.exists(place) {
+            continue;
+        }
+        let wanted = desired.places.get(place);
+        let mut space = Space::default();
+        links(linux, place, reach, wanted, &mut space, &mut indices)?;
+        if wanted.is_some_and(|wanted| wanted.sealing.is_some()) {
+            space.sealing = sealing(linux, place)?;
+        }
+        match known.places.get_mut(place).filter(|_| *reach == Reach::Whole) {
+            Some(known) => {
+                routes(linux, place, reach, wanted, &mut space)?;
+                take_as_known(known, &mut space);
+            }
+            None if wanted.is_some() || *reach == Reach::Whole => content(linux, place, reach, wanted, &mut space)?,
+            None => {}
+        }
+        // Containers change it as they come and go, whoever has looked at the rest.
+        if wanted.is_some_and(|wanted| wanted.guard.is_some()) || matches!(reach, Reach::Links { firewall: true, .. }) {
+            space.guard = firewall(linux, place, Layer::Frames, wanted)?;
+        }
+        observed.places.insert(place.clone(), space);
+    }
+    pair_up(&mut observed, desired, &indices);
+    linux.note_indices(indices.into_iter().map(|(link, (index, _))| (link, index)));
+    for (place, space) in &mut observed.places {
+        keep_pairs(known.places.get(place), space);
+    }
+    Ok(observed)
+}
+
+fn take_as_known(known: &mut Space, space: &mut Space) {
+    use std::mem::take;
+    let there = |link: &String| {
+        space
+            .links
+            .get(link)
+            .is_some_and(|link| known.links.get(names::OVERLAY_VXLAN).is_some_and(|known| known.kind == link.kind))
+    };
+    (space.neighbours, space.forwarding) = (take(&mut known.neighbours), take(&mut known.forwarding));
+    space.neighbours.retain(|(link, _), _| there(link));
+    space.forwarding.retain(|(link, _), _| there(link));
+    (space.firewall, space.firewall_ipv6) = (known.firewall.take(), known.firewall_ipv6.take());
+    (space.services, space.balances) = (take(&mut known.services), take(&mut known.balances));
+    space.sysctls = take(&mut known.sysctls);
+}
+
+/// Of pairs of which one end was not looked at, what is known holds.
+pub(crate) fn keep_pairs(known: Option<&Space>, space: &mut Space) {
+    for (name, link) in &mut space.links {
+        let known = known.and_then(|known| known.links.get(name)).map(|known| &known.kind);
+        if let (LinkKind::Veth { peer: None, .. }, Some(kind @ LinkKind::Veth { .. })) = (&link.kind, known) {
+            link.kind = kind.clone();
+        }
+    }
+}
+
+/// Index and peer's index of every observed link.
+type Indices = BTreeMap<(Place, String), (u32, Option<u32>)>;
+
+fn failed<'a>(what: &'static str, place: &'a Place) -> impl FnOnce(std::io::Error) -> Error + 'a {
+    move |source| Error::Observe { what, place: place.to_string(), source }
+}
+
+fn links(
+    linux: &mut Linux,
+    place: &Place,
+    reach: &Reach,
+    wanted: Option<&Space>,
+    space: &mut Space,
+    indices: &mut Indices,
+) -> Result<()> {
+    let socket = linux.route(place)?;
+    let found = match reach {
+        Reach::Whole => route::links(socket).map_err(failed("links", place))?,
+        Reach::Links { names, .. } | Reach::Sandbox { names, .. } => {
+            let mut found = Vec::new();
+            for name in names {
+                found.extend(route::link(socket, name).map_err(failed("links", place))?);
+            }
+            found
+        }
+    };
+    let parents = parents(linux, &found).map_err(failed("links", place))?;
+    let socket = linux.route(place)?;
+    let mut by_index: BTreeMap<u32, String> = found.iter().map(|link| (link.index, link.name.clone())).collect();
+    for link in &found {
+        let kind = kind_of(link, &parents);
+        // Fallback devices of tunnel modules appear in every namespace and cannot be removed.
+        if kind == LinkKind::Other && *reach == Reach::Whole {
+            by_index.remove(&link.index);
+            continue;
+        }
+        indices.insert((place.clone(), link.name.clone()), (link.index, link.peer));
+        space.links.insert(link.name.clone(), observed_link(link, kind, &by_index));
+    }
+    let mut addresses = Vec::new();
+    for family in families(wanted.into_iter().flat_map(|wanted| &wanted.addresses).map(|(_, address)| address.addr())) {
+        addresses.extend(route::addresses(socket, family).map_err(failed("addresses", place))?);
+    }
+    for (index, address) in addresses {
+        let Some(link) = by_index.get(&index).filter(|link| *link != "lo") else { continue };
+        let entry = (link.clone(), address);
+        let ours = match reach {
+            Reach::Sandbox { addresses, .. } => {
+                addresses.contains(&entry) || wanted.is_some_and(|wanted| wanted.addresses.contains(&entry))
+            }
+            Reach::Whole => true,
+            // A bridge on which the host is to have no address has those that its owner gives it.
+            Reach::Links { .. } => {
+                let is_alike = |planned: IpAddr| planned.is_ipv4() == entry.1.addr().is_ipv4();
+                wanted.into_iter().flat_map(|it| &it.addresses).any(|(on, own)| *on == entry.0 && is_alike(own.addr()))
+            }
+        };
+        if ours {
+            space.addresses.insert(entry);
+        }
+    }
+    Ok(())
+}
+
+/// The families that are looked at where these are wanted. Who wants no IPv6 has none: his links have it switched off.
+fn families(mut wanted: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Family> {
+    let ipv6 = wanted.any(|address| address.is_ipv6()).then_some(Family::Ipv6);
+    std::iter::once(Family::Ipv4).chain(ipv6)
+}
+
+/// The names of the host's links that some of these are on, by number.
+fn parents(linux: &mut Linux, links: &[KernelLink]) -> io::Result<BTreeMap<u32, String>> {
+    let mut names = BTreeMap::new();
+    for index in links.iter().filter(|link| link.sharing.is_some() || link.vlan.is_some()).filter_map(|link| link.peer)
+    {
+        let socket = linux.route(&Place::Host).map_err(io::Error::other)?;
+        names.extend(route::link_at(socket, index)?.map(|parent| (index, parent.name)));
+    }
+    Ok(names)
+}
+
+fn kind_of(link: &KernelLink, parents: &BTreeMap<u32, String>) -> LinkKind {
+    let parent = || link.peer.and_then(|index| parents.get(&index)).cloned().unwrap_or_default();
+    if let Some(sharing) = link.sharing {
+        return LinkKind::Shared(Parent { link: parent(), sharing });
+    }
+    if let Some(id) = link.vlan {
+        return LinkKind::Vlan(Vlan { link: parent(), id });
+    }
+    match link.kind.as_str() {
+        "bridge" => LinkKind::Bridge,
+        "veth" => LinkKind::Veth { peer: None, outer: link.name.starts_with(names::VETH_PREFIX) },
+        "vxlan" => LinkKind::Vxlan {
+            vni: link.vni.unwrap_or(0),
+            port: link.port.unwrap_or(0),
+            local: link.local.unwrap_or(Ipv4Addr::UNSPECIFIED),
+            sealed: !link.checksums,
+        },
+        _ if link.name == "lo" => LinkKind::Loopback,
+        _ => LinkKind::Other,
+    }
+}
+
+fn observed_link(link: &KernelLink, kind: LinkKind, names: &BTreeMap<u32, String>) -> Link {
+    // A master outside of what was looked at has no name here: it is not the planned one then.
+    let master = link.master.map(|master| names.get(&master).cloned().unwrap_or_else(|| format!("#{master}")));
+    Link {
+        kind,
+        mac: link.mac.map(MacAddress),
+        mtu: Some(link.mtu),
+        port: PortMode { isolated: link.isolated, hairpin: link.hairpin },
+        shut: link.shut,
+        master,
+        up: link.up,
+    }
+}
+
+fn content(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Space>, space: &mut Space) -> Result<()> {
+    if !matches!(reach, Reach::Links { .. }) || wanted.is_some_and(|wanted| !wanted.routes.is_empty()) {
+        routes(linux, place, reach, wanted, space)?;
+    }
+    if let Some(wanted) = wanted.filter(|wanted| !wanted.ways_back.is_empty()) {
+        ways_back(linux, place, wanted, space)?;
+    }
+    if *reach == Reach::Whole && space.links.contains_key(names::OVERLAY_VXLAN) {
+        tunnel(linux, place, wanted, space)?;
+    }
+    if !matches!(reach, Reach::Links { firewall: false, .. }) {
+        space.firewall = firewall(linux, place, Family::Ipv4.into(), wanted)?;
+    }
+    // Others have one for as long as they are there, but for the host.
+    let has_ipv6_rules = wanted.is_some_and(|wanted| wanted.firewall_ipv6.is_some());
+    if has_ipv6_rules || matches!(reach, Reach::Links { firewall: true, .. }) {
+        space.firewall_ipv6 = firewall(linux, place, Family::Ipv6.into(), wanted)?;
+    }
+    if shows_services(place, reach)
+        && let Some(family) = linux.ipvs_family()?
+    {
+        let socket = linux.socket(place, Protocol::Generic)?;
+        (space.services, space.balances) = ipvs::services(socket, family).map_err(failed("virtual services", place))?;
+    }
+    if let Some(wanted) = wanted.filter(|wanted| !wanted.sysctls.is_empty()) {
+        space.sysctls = sysctls(linux, place, &wanted.sysctls)?;
+    }
+    Ok(())
+}
+
+/// Who brings a container to the mesh looks at its links alone: he plans no virtual services, and would remove those that he saw.
+fn shows_services(place: &Place, reach: &Reach) -> bool {
+    let is_balancer = |name: &str| name == names::INGRESS_SANDBOX || name.starts_with(names::BALANCER_PREFIX);
+    *reach == Reach::Whole && matches!(place, Place::Named(name) if is_balancer(name))
+}
+
+fn routes(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Space>, space: &mut Space) -> Result<()> {
+    let socket = linux.route(place)?;
+    let planned = || wanted.into_iter().flat_map(|wanted| &wanted.routes);
+    let mut found = Vec::new();
+    for family in families(planned().map(|route| route.destination.addr())) {
+        found.extend(route::routes(socket, family).map_err(failed("routes", place))?);
+    }
+    found.retain(|found| !found.by_kernel && found.link != 0);
+    // There may be a port for each container, and routes lead over none of those.
+    let mut links = Vec::new();
+    for index in found.iter().map(|found| found.link).collect::<BTreeSet<u32>>() {
+        links.extend(route::link_at(socket, index).map_err(failed("links", place))?);
+    }
+    for found in found {
+        let Some(link) = links.iter().find(|link| link.index == found.link) else { continue };
+        let route = Route { destination: found.destination, gateway: found.gateway, link: link.name.clone() };
+        let ours = match reach {
+            Reach::Whole => true,
+            Reach::Sandbox { .. } if found.destination.prefix_len() == 0 => space.links.contains_key(&link.name),
+            Reach::Sandbox { .. } | Reach::Links { .. } => planned().any(|planned| *planned == route),
+        };
+        if ours {
+            space.routes.insert(route);
+        }
+    }
+    Ok(())
+}
+
+/// Those of the IPv4 addresses in `space`, on links that are up, to whose subnets there is no route at all.
+pub(crate) fn unrouted(linux: &mut Linux, place: &Place, space: &Space) -> Result<Vec<(String, Ipv4Net)>> {
+    let is_up = |link: &String| space.links.get(link).is_some_and(|link| link.up);
+    let addresses = space.addresses.iter().filter(|(link, address)| is_up(link) && address.prefix_len() < 32);
+    let mut addresses: Vec<_> = addresses.filter_map(|(link, address)| Some((link.clone(), ipv4(*address)?))).collect();
+    if !addresses.is_empty() {
+        let routes = route::routes(linux.route(place)?, Family::Ipv4).map_err(failed("routes", place))?;
+        let reached: BTreeSet<IpNet> = routes.into_iter().map(|route| route.destination).collect();
+        addresses.retain(|(_, address)| !reached.contains(&address.trunc().into()));
+    }
+    Ok(addresses)
+}
+
+/// Over the links over which some are wanted.
+fn ways_back(linux: &mut Linux, place: &Place, wanted: &Space, space: &mut Space) -> Result<()> {
+    let socket = linux.route(place)?;
+    let links: BTreeSet<&String> = wanted.ways_back.iter().map(|way| &way.link).collect();
+    for name in links {
+        let Some(link) = route::link(socket, name).map_err(failed("links", place))? else { continue };
+        for family in families(wanted.ways_back.iter().map(|way| way.entry)) {
+            let entries = netlink::policy_routing::list(socket, family, link.index);
+            let entries = entries.map_err(failed("rules for routing", place))?.into_iter();
+            space.ways_back.extend(entries.map(|entry| WayBack { link: name.clone(), entry }));
+        }
+    }
+    Ok(())
+}
+
+fn tunnel(linux: &mut Linux, place: &Place, wanted: Option<&Space>, space: &mut Space) -> Result<()> {
+    let name = names::OVERLAY_VXLAN;
+    let socket = linux.route(place)?;
+    let Some(link) = route::link(socket, name).map_err(failed("links", place))? else { return Ok(()) };
+    for family in families(wanted.into_iter().flat_map(|wanted| wanted.neighbours.keys()).map(|(_, address)| *address))
+    {
+        for (address, mac) in route::neighbours(socket, family, link.index).map_err(failed("neighbours", place))? {
+            space.neighbours.insert((name.to_owned(), address), MacAddress(mac));
+        }
+    }
+    for (mac, node) in route::forwarding(socket, link.index).map_err(failed("forwarding entries", place))? {
+        space.forwarding.insert((name.to_owned(), MacAddress(mac)), node);
+    }
+    Ok(())
+}
+
+fn firewall(linux: &mut Linux, place: &Place, layer: Layer, wanted: Option<&Space>) -> Result<Option<Firewall>> {
+    let wanted = wanted.and_then(|wanted| wanted.table(layer));
+    let needed = wanted.is_some();
+    let socket = match linux.socket(place, Protocol::Netfilter) {
+        Ok(socket) => socket,
+        // A kernel without netfilter has no rules of ours; only wanting some makes that an error.
+        Err(failure) if needed => return Err(failure),
+        Err(_) => return Ok(None),
+    };
+    let ruleset = wanted.and_then(|firewall| firewall.ruleset.as_deref());
+    match table::fingerprint(socket, layer, ruleset) {
+        Ok(found) => Ok(found.map(|fingerprint| Firewall { fingerprint, ruleset: None })),
+        Err(source) if needed => {
+            Err(Error::Firewall { place: place.to_string(), detail: "reading the rules".to_owned(), source })
+        }
+        Err(_) => Ok(None),
+    }
+}
+
+/// A kernel without IPsec has nothing of ours.
+fn sealing(linux: &mut Linux, place: &Place) -> Result<Option<Sealing>> {
+    match linux.socket(place, Protocol::Xfrm) {
+        Ok(socket) => xfrm::list(socket).map(Some).map_err(failed("keys of encrypted networks", place)),
+        Err(Error::Socket { .. }) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+fn sysctls(linux: &Linux, place: &Place, wanted: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
+    linux.inside(place, || {
+        let (settings, mut values) = (Settings::default(), BTreeMap::new());
+        for (name, value) in wanted {
+            match settings.read(name) {
+                Ok(text) => {
+                    let words: Vec<&str> = text.split_whitespace().collect();
+                    values.insert(name.clone(), words.join(" "));
+                }
+                // What this kernel does not have is as good as set.
+                Err(_) if linux::is_optional(name) => {
+                    values.insert(name.clone(), value.clone());
+                }
+                Err(_) => {}
+            }
+        }
+        values
+    })
+}
+
+/// Tells veths whose other end is where the plan wants it: both ends name each other's index.
+fn pair_up(observed: &mut Plan, desired: &Plan, indices: &Indices) {
+    let mut paired = BTreeSet::new();
+    for (place, space) in &desired.places {
+        for (name, link) in &space.links {
+            let LinkKind::Veth { peer: Some((other, peer)), .. } = &link.kind else { continue };
+            let here = indices.get(&(place.clone(), name.clone()));
+            let there = indices.get(&(other.clone(), peer.clone()));
+            if let (Some((index, Some(link))), Some((other_index, Some(other_link)))) = (here, there)
+                && link == other_index
+                && other_link == index
+            {
+                paired.insert((place.clone(), name.clone(), other.clone(), peer.clone()));
+            }
+        }
+    }
+    for (place, name, other, peer) in paired {
+        if let Some(link) = observed.places.get_mut(&place).and_then(|space| space.links.get_mut(&name))
+            && let LinkKind::Veth { peer: known, .. } = &mut link.kind
+        {
+            *known = Some((other, peer));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn virtual_services_are_seen_only_where_they_are_planned() {
+        let mesh = Place::Named(names::INGRESS_SANDBOX.to_owned());
+        let port = Reach::Links { names: BTreeSet::from(["skv0".to_owned()]), firewall: false };
+        assert!(shows_services(&mesh, &Reach::Whole) && !shows_services(&mesh, &port));
+        assert!(!shows_services(&Place::Host, &Reach::Whole));
+    }
+
+    #[test]
+    fn the_way_out_is_the_default_route_that_is_preferred() {
+        let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
+                      wlan0\t00000000\t0100A8C0\t0003\t0\t0\t600\t00000000\t0\t0\t0\n\
+                      eth0\t00000000\t0100A8C0\t0003\t0\t0\t100\t00000000\t0\t0\t0\n\
+                      tun0\t00000000\t00000000\t0001\t0\t0\t0\t00000080\t0\t0\t0\n";
+        assert_eq!(way_out(routes), Some("eth0"));
+        assert_eq!(way_out(""), None);
+    }
+}

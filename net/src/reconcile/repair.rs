@@ -1,0 +1,159 @@
+//! What others have taken from containers that run is put back by whoever comes next: without an agent nobody else does.
+//!
+//! Called by `connect` where it plans the shared rules whole, which looks at the links, and by `cli/engine` for every command, which
+//! goes by [`Landmarks`]. Invariant: that it fails is no reason to fail what somebody really wants.
+
+use skep_common::error::chain_of;
+use skep_common::files::load;
+
+use crate::error::Result;
+use crate::host::firewalld;
+use crate::kernel::netlink::{NetlinkSocket, Protocol};
+use crate::kernel::netns::outside_of_event_loops;
+use crate::kernel::nft::table;
+use crate::model::op::Op;
+use crate::model::results::NodeReport;
+use crate::model::{Layer, Place, Plan, Scope};
+use crate::net::Net;
+use crate::plan;
+use crate::reconcile::change_tracker::Vigil;
+use crate::reconcile::fingerprint;
+use crate::reconcile::fingerprint::Landmarks;
+use crate::reconcile::linux::Linux;
+use crate::reconcile::{diff, observe};
+use crate::state::{SandboxRecord, State};
+
+impl Net {
+    /// Puts back the rules of containers that run, if somebody has flushed all there were (`systemctl restart nftables`); outside of a
+    /// swarm also single ones, and the host's links and addresses. Reads no record unless something has changed.
+    pub fn restore_rules(&self) {
+        // An ordinary user's are in a network of his own.
+        if self.uplink.is_none()
+            && self.record_names().is_ok_and(|names| !names.is_empty())
+            && self.may_be_damaged()
+            && let Err(failure) = outside_of_event_loops(|| self.restore_rules_now())
+        {
+            tracing::warn!(error = chain_of(&failure), "the networks of containers may be damaged");
+        }
+    }
+
+    /// Looks at everything, and puts it right if others have damaged the host's side: for an agent that is in no swarm.
+    ///
+    /// # Errors
+    /// The state or the kernel cannot be read.
+    pub fn look_after(&self) -> Result<()> {
+        if self.uplink.is_some() || self.record_names()?.is_empty() {
+            return Ok(());
+        }
+        let is_damaged = |state: &State| -> Result<bool> {
+            let (_, ops) = self.look(state, self.vigil().listen(), &mut Linux::new(&self.paths))?;
+            Ok(is_host_damaged(&ops))
+        };
+        outside_of_event_loops(|| {
+            // Without the lock, so that no container waits. What one changes meanwhile looks like damage.
+            if !is_damaged(&self.state()?).unwrap_or(true) {
+                return Ok(());
+            }
+            let Some(_lock) = self.paths.hold_if_free()? else { return Ok(()) };
+            let state = self.state()?;
+            if state.node.is_none() && is_damaged(&state)? {
+                self.repair_for_others(&state, self.vigil().listen(), &mut Linux::new(&self.paths));
+            }
+            Ok(())
+        })
+    }
+
+    /// Whether there are no rules, which some containers do not need, or something is not as it was noted.
+    fn may_be_damaged(&self) -> bool {
+        let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
+        let has_changed = |noted: Landmarks| noted.generation != table::generation(&socket) || !noted.stand();
+        // A table that is flushed stays. This chain is short, and never empty where a bridge is in use.
+        table::has_rules(&socket, Layer::default(), plan::GUARD).is_ok_and(|has_rules| !has_rules)
+            || !self.paths.node().exists()
+                && load::<Landmarks>(&self.paths.landmarks()).ok().flatten().is_some_and(has_changed)
+    }
+
+    fn restore_rules_now(&self) -> Result<()> {
+        // Whoever has the lock may be about to make them, or to take them away.
+        let Some(lock) = self.paths.hold_if_free()? else { return Ok(()) };
+        let state = self.state()?;
+        let bridges = plan::bridges_in_use(&state);
+        if bridges.is_empty() || !is_at_home(&state, &bridges) {
+            return Ok(());
+        }
+        let mut linux = Linux::new(&self.paths);
+        let mut seen = Landmarks::of(&state, &mut linux);
+        if seen.stand() && self.has_planned_rules(&state, &mut linux)? {
+            self.let_through(&state, &mut linux);
+        } else {
+            self.repair_for_others(&state, &mut Vigil::default(), &mut linux);
+            seen = Landmarks::of(&state, &mut linux).standing();
+        }
+        if state.node.is_none() {
+            seen.note(&self.paths);
+        }
+        drop(lock);
+        firewalld::let_through(&bridges);
+        Ok(())
+    }
+
+    /// Whether the host has. Mostly it is their own rules that others have changed, and no container needs a look.
+    fn has_planned_rules(&self, state: &State, linux: &mut Linux) -> Result<bool> {
+        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        self.plan_host(state, &mut desired, &mut scope);
+        let observed = observe::observe(linux, &scope, &desired, Plan::default())?;
+        Ok(diff::diff(&observed, &desired).is_empty())
+    }
+
+    /// For who has just made the host's rules as planned, and holds the lock.
+    pub(crate) fn note_landmarks(&self, state: &State, linux: &mut Linux) {
+        if self.uplink.is_none() && state.node.is_none() {
+            Landmarks::of(state, linux).note(&self.paths);
+        }
+    }
+
+    /// Puts back whatever is gone, if a look at the host's links says that something is. `before` is what was seen before
+    /// `newcomer` was connected.
+    pub(crate) fn mend(&self, state: &State, newcomer: &SandboxRecord, before: &Plan, linux: &mut Linux) {
+        if !fingerprint::are_up(&fingerprint::ports(state)) || had_lost_bridge(state, newcomer, before) {
+            self.repair_for_others(state, &mut Vigil::default(), linux);
+        }
+    }
+
+    fn repair_for_others(&self, state: &State, vigil: &mut Vigil, linux: &mut Linux) {
+        let mut report = NodeReport::default();
+        let repaired = self.repair(state, false, vigil, linux, &mut report);
+        let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
+        failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
+    }
+}
+
+/// Whether it takes `ops` for more than what containers have done to their own links, as routers and virtual machines do. A pair
+/// whose inner end was renamed would be made anew on the host, too.
+fn is_host_damaged(ops: &[Op]) -> bool {
+    let of_host = || ops.iter().filter(|op| op.place() == Place::Host);
+    let renewed: Vec<&str> = of_host().filter(|op| matches!(op, Op::RemoveLink { .. })).filter_map(Op::link).collect();
+    let settings: Vec<String> = renewed.iter().copied().map(plan::without_ipv6).collect();
+    of_host().any(|op| match op {
+        Op::SetSysctls { values, .. } => values.keys().any(|name| !settings.contains(name)),
+        _ => op.link().is_none_or(|link| !renewed.contains(&link)),
+    })
+}
+
+/// A command may be in another network namespace than the containers' `bridges`. Their ports outlast them.
+fn is_at_home(state: &State, bridges: &[String]) -> bool {
+    let Ok(there) = crate::kernel::host_links::host_link_names() else { return false };
+    bridges.iter().all(|bridge| there.contains(bridge))
+        || fingerprint::ports(state).iter().any(|port| there.contains(port))
+}
+
+/// Whether a bridge was made for `newcomer` though others are on its network: their links are there, and ports of nothing.
+fn had_lost_bridge(state: &State, newcomer: &SandboxRecord, before: &Plan) -> bool {
+    let Some(host) = before.places.get(&Place::Host) else { return false };
+    let legs = newcomer.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
+    let networks = legs.filter_map(|leg| state.networks.get(&leg.network));
+    networks.filter(|network| !host.links.contains_key(&plan::bridge_name(network))).any(|network| {
+        let others = state.records().filter(|record| record.intent.id != newcomer.intent.id);
+        others.flat_map(|record| &record.sandbox.endpoints).any(|leg| leg.network == network.id)
+    })
+}

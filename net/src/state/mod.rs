@@ -1,0 +1,373 @@
+//! Everything that is known on disk: networks, connected sandboxes, the node's intent.
+//!
+//! Read by every call of [`crate::Net`] under its lock, but for those that concern one container alone or take out its share
+//! only; plan reads nothing else. Each record has one writer: the call that holds the lock.
+
+pub(crate) mod delta_file;
+pub(crate) mod options;
+pub(crate) mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use ipnet::Ipv6Net;
+use serde::{Deserialize, Serialize};
+use skep_common::keyed_map::KeyedSet;
+
+use crate::error::{Error, Result};
+use crate::files::NetPaths;
+use crate::host::ip_forward;
+use crate::kernel::sysctl;
+use crate::model::ids::{NetworkId, SandboxId};
+use crate::model::intent::FIRST_MARK;
+use crate::model::intent::{NodeIntent, OverlayIntent, SandboxIntent, ServiceIntent};
+use crate::model::network::NetworkDefinition;
+use crate::model::results::{Backend, Endpoint, Sandbox};
+use crate::model::{Family, Place};
+use crate::model::{ipv6, names};
+
+/// Version of the record formats.
+pub(crate) const VERSION: u32 = 1;
+
+/// A sandbox as asked for and as resolved.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SandboxRecord {
+    pub(crate) version: u32,
+    pub(crate) intent: SandboxIntent,
+    pub(crate) sandbox: Arc<Sandbox>,
+    /// It has its published ports still, but nobody new is led there.
+    #[serde(default)]
+    pub(crate) closed: bool,
+    /// It was on no network, and had no port, since it was first connected: nothing of it is outside of its namespace, whatever
+    /// was killed.
+    #[serde(default)]
+    pub(crate) alone: bool,
+    /// It was connected once only: the kernel has nothing of it that this does not say, whatever was killed.
+    #[serde(default)]
+    pub(crate) first: bool,
+    #[serde(default)]
+    pub(crate) dns_redirect: DnsRedirect,
+}
+
+/// How a container's questions for names may be led to their port.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum DnsRedirect {
+    /// By NAT, for which the kernel tracks all of the container's connections.
+    #[default]
+    Translated,
+    /// Packet by packet. Newer kernels refuse that in a user namespace.
+    Stateless,
+}
+
+/// Firewall marks, by [`mark_key`].
+pub(crate) type Marks = OrdMap<String, u32>;
+
+/// The node's intent and what was chosen for it here.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeRecord {
+    pub(crate) version: u32,
+    pub(crate) intent: NodeIntent,
+    /// Firewall marks by service and network, from 0x100 up; one keeps its mark as long as it lives.
+    pub(crate) marks: Marks,
+    /// Local address of VXLAN packets; unspecified when the data-path address is not this host's.
+    pub(crate) tunnel_address: Ipv4Addr,
+    /// What sealed packets have here in place of a data-path address that is translated. Of no use without the keys.
+    #[serde(skip)]
+    pub(crate) inner_address: Option<Ipv4Addr>,
+    /// MTU of the link that holds the data-path address, in octets.
+    pub(crate) underlay_mtu: u32,
+    /// The ingress sandbox's address on the gateway bridge.
+    pub(crate) ingress_gateway_address: Option<Ipv4Addr>,
+    pub(crate) backend: Backend,
+    /// The balancers of the mesh, this node's among them: over any of them clients come in.
+    #[serde(default)]
+    pub(crate) mesh_entries: Vec<Ipv4Addr>,
+}
+
+impl NodeRecord {
+    /// The mark of a service on a network.
+    pub(crate) fn mark(&self, service: &ServiceIntent) -> Option<u32> {
+        self.marks.get(&mark_key(service)).copied()
+    }
+
+    /// The same with what it is kept under.
+    pub(crate) fn mark_entry(&self, service: &ServiceIntent) -> Option<(String, u32)> {
+        Some((mark_key(service), self.mark(service)?))
+    }
+
+    /// Whether nothing but who is on its networks tells it from another.
+    pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
+        self.frame() == other.frame()
+    }
+
+    /// Without who is on its networks.
+    pub(crate) fn frame(&self) -> Self {
+        Self { intent: self.intent.frame(), marks: Marks::new(), mesh_entries: self.mesh_entries.clone(), ..*self }
+    }
+
+    /// A container's leg on the mesh's network.
+    pub(crate) fn mesh_leg<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
+        let ingress = self.ingress()?;
+        record.sandbox.endpoints.iter().find(|leg| leg.overlay && leg.network == ingress.id)
+    }
+
+    /// Whether new clients are led to a leg on an overlay.
+    pub(crate) fn serves(&self, leg: &Endpoint) -> bool {
+        self.intent.endpoint(&leg.network, leg.address.addr()).is_some_and(|endpoint| endpoint.serving)
+    }
+
+    pub(crate) fn overlay(&self, id: &NetworkId) -> Option<&OverlayIntent> {
+        self.intent.networks.iter().find(|network| network.id == *id)
+    }
+
+    pub(crate) fn ingress(&self) -> Option<&OverlayIntent> {
+        self.intent.networks.iter().find(|network| network.ingress)
+    }
+
+    /// The link MTU of an overlay, in octets.
+    pub(crate) fn mtu(&self, network: &OverlayIntent) -> u32 {
+        let underlay = self.intent.underlay_mtu.map_or(self.underlay_mtu, |least| least.min(self.underlay_mtu));
+        network.mtu.unwrap_or_else(|| underlay.saturating_sub(overhead(network)))
+    }
+
+    /// How long the packets are that carry an overlay's longest between nodes, in octets.
+    pub(crate) fn outer_length(&self, network: &OverlayIntent) -> u32 {
+        self.mtu(network).saturating_add(overhead(network))
+    }
+}
+
+/// What comes to each packet of an overlay between nodes, in octets.
+fn overhead(network: &OverlayIntent) -> u32 {
+    VXLAN_OVERHEAD + if network.encrypted { ESP_OVERHEAD } else { 0 }
+}
+
+/// Outer Ethernet, IPv4, UDP and VXLAN headers, in octets.
+const VXLAN_OVERHEAD: u32 = 50;
+/// Header (8), vector (8), padding and its length (up to 6) and tag (16) of ESP with AES-GCM (RFC 4106), in octets.
+const ESP_OVERHEAD: u32 = 38;
+
+/// What a service's mark is kept under.
+pub(crate) fn mark_key(service: &ServiceIntent) -> String {
+    format!("{}/{}", service.id, service.network)
+}
+
+/// Marks for an intent's services: those that were there `before` keep theirs, new ones get the lowest free.
+pub(crate) fn assign_marks(before: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
+    let (mut marks, known) = before.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
+    let mut new = BTreeSet::new();
+    for difference in services.since(&known) {
+        match difference {
+            (Some(gone), None) => _ = marks.remove(&mark_key(gone)),
+            (None, Some(come)) => _ = new.insert(mark_key(come)),
+            _ => {}
+        }
+    }
+    if !new.is_empty() {
+        // Among so many, enough are free.
+        let mut is_free = vec![true; marks.len() + new.len()];
+        for mark in marks.values() {
+            if let Some(is_free) = is_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
+                *is_free = false;
+            }
+        }
+        let free = (FIRST_MARK..).zip(is_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
+        marks.extend(new.into_iter().zip(free));
+    }
+    marks
+}
+
+/// What plans have to know of how this machine's kernel treats a family.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Treatment {
+    /// Whether bridged frames pass the rules for routed packets (br_netfilter).
+    pub(crate) filters_bridged: bool,
+    /// Whether this machine forwards because of us: then it forwards for nobody else.
+    pub(crate) forwards_for_us: bool,
+}
+
+/// What plans have to know of this machine's kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Kernel {
+    pub(crate) ipv4: Treatment,
+    pub(crate) ipv6: Treatment,
+    /// Whether it has IPv6 at all.
+    pub(crate) has_ipv6: bool,
+    /// Whether IPVS drops the first packet of a client who takes a port again, so that he waits a second.
+    pub(crate) delays_reuse: bool,
+    /// Whether there can be rules for what comes in at bridges' ports.
+    pub(crate) guards_bridges: bool,
+    /// Whether the connections of a service can have a time-out of their own.
+    pub(crate) times_services: bool,
+    /// Whether a rule can tell that a packet is going to be sealed (`NFT_RT_XFRM`).
+    pub(crate) foresees_sealing: bool,
+}
+
+impl Kernel {
+    fn look(paths: &NetPaths, networks: &[NetworkDefinition]) -> Self {
+        let treatment = |family, calls| Treatment {
+            filters_bridged: sysctl::read(&format!("net/bridge/{calls}")).is_ok_and(|value| value.trim() == "1"),
+            forwards_for_us: ip_forward::is_ours(paths, family),
+        };
+        let release = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
+        Self {
+            ipv4: treatment(Family::Ipv4, "bridge-nf-call-iptables"),
+            // The kernel finds a setting among those of all namespaces, one after the other.
+            ipv6: match networks.iter().any(|network| network.ipv6.is_some()) {
+                true => treatment(Family::Ipv6, "bridge-nf-call-ip6tables"),
+                false => Treatment::default(),
+            },
+            has_ipv6: sysctl::has_ipv6(),
+            delays_reuse: release.as_deref().is_ok_and(delays_reuse),
+            guards_bridges: !paths.unguarded().exists(),
+            times_services: !paths.untimed().exists(),
+            foresees_sealing: release.is_ok_and(|release| !is_before(&release, &[4, 20])),
+        }
+    }
+}
+
+/// That ended with Linux 5.9 ("ipvs: allow connection reuse for unconfirmed conntrack"), and with RHEL 8.5.
+fn delays_reuse(release: &str) -> bool {
+    let mended: &[u32] =
+        if release.starts_with("4.18.0-") && release.contains(".el8") { &[4, 18, 0, 348] } else { &[5, 9] };
+    is_before(release, mended)
+}
+
+fn is_before(release: &str, version: &[u32]) -> bool {
+    let numbers: Vec<u32> = release.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
+    numbers.as_slice() < version
+}
+
+/// All records.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct State {
+    pub(crate) networks: BTreeMap<NetworkId, NetworkDefinition>,
+    pub(crate) sandboxes: BTreeMap<SandboxId, Arc<SandboxRecord>>,
+    pub(crate) node: Option<Arc<NodeRecord>>,
+    pub(crate) kernel: Kernel,
+    /// For new containers: MTU of the link by which this machine's packets leave, in octets.
+    pub(crate) way_out_mtu: Option<u32>,
+    /// Published ports are not on this network but on the machine's, where they were looked at already.
+    pub(crate) ports_elsewhere: bool,
+    /// Nothing was read: it is for a container that is alone, and says nothing of the others.
+    pub(crate) alone: bool,
+}
+
+impl State {
+    /// Of what was read, without the node's record.
+    pub(crate) fn new(paths: &NetPaths, networks: Vec<NetworkDefinition>, sandboxes: &[Arc<SandboxRecord>]) -> Self {
+        Self {
+            kernel: Kernel::look(paths, &networks),
+            networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
+            sandboxes: sandboxes.iter().map(|record| (record.intent.id.clone(), Arc::clone(record))).collect(),
+            node: None,
+            way_out_mtu: None,
+            ports_elsewhere: false,
+            alone: false,
+        }
+    }
+
+    /// The same as if there were no containers.
+    pub(crate) fn without_containers(&self) -> Self {
+        Self { networks: self.networks.clone(), sandboxes: BTreeMap::new(), node: self.node.clone(), ..*self }
+    }
+
+    /// Of all sandboxes, by id.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &SandboxRecord> + Clone {
+        self.sandboxes.values().map(Arc::as_ref)
+    }
+
+    /// Whether no container is of a release that reads a service only from the node's whole record: its shim would close the ports
+    /// of those that it misses. No such release says that a container was connected once.
+    pub(crate) fn has_no_old_shim(&self) -> bool {
+        self.records().all(|record| record.first || record.alone)
+    }
+
+    pub(crate) fn gateway_bridge(&self) -> Option<&NetworkDefinition> {
+        self.networks.values().find(|network| network.name == names::GATEWAY_BRIDGE)
+    }
+
+    pub(crate) fn local(&self, id: &NetworkId) -> Result<&NetworkDefinition> {
+        self.networks.get(id).ok_or_else(|| Error::NetworkNotFound { name: id.to_string() })
+    }
+
+    pub(crate) fn overlay(&self, id: &NetworkId) -> Result<&OverlayIntent> {
+        let found = self.node.as_ref().and_then(|node| node.overlay(id));
+        found.ok_or_else(|| Error::OverlayNotHere { network: id.to_string() })
+    }
+
+    /// The namespace in which an overlay's bridge is. The mesh's is where it is balanced: a namespace more on the way takes a
+    /// tenth of its speed.
+    pub(crate) fn overlay_place(&self, id: &NetworkId) -> Place {
+        let is_mesh = self.node.as_deref().and_then(NodeRecord::ingress).is_some_and(|ingress| ingress.id == *id);
+        Place::Named(if is_mesh { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_namespace(id) })
+    }
+
+    /// The IPv6 subnet of an overlay, where this machine can carry one: the smallest packet that each link has to take is larger
+    /// than with IPv4 (RFC 8200, section 5).
+    pub(crate) fn ipv6_subnet(&self, network: &OverlayIntent) -> Option<Ipv6Net> {
+        let mtu = self.node.as_ref().map_or(0, |node| node.mtu(network));
+        network.ipv6_subnet.filter(|_| self.kernel.has_ipv6 && mtu >= ipv6::LEAST_MTU)
+    }
+
+    /// The address on the gateway bridge at which the routing mesh is entered over IPv6, where it has that.
+    pub(crate) fn mesh_ipv6_address(&self) -> Option<Ipv6Addr> {
+        let node = self.node.as_ref()?;
+        self.ipv6_subnet(node.ingress()?)?;
+        let subnet = self.gateway_bridge()?.ipv6.as_ref()?.subnet.filter(|subnet| subnet.prefix_len() <= 96)?;
+        Some(ipv6::beside(subnet, node.ingress_gateway_address?))
+    }
+
+    /// Addresses of a local network that are in use, the gateway's among them.
+    pub(crate) fn used_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv4Addr> {
+        let legs = self.records().flat_map(|record| &record.sandbox.endpoints);
+        let legs = legs.filter(|leg| leg.network == network.id).map(|leg| leg.address.addr());
+        let ingress = self.node.as_ref().and_then(|node| node.ingress_gateway_address);
+        let ingress = ingress.filter(|_| network.name == names::GATEWAY_BRIDGE);
+        legs.chain(network.gateway).chain(ingress).collect()
+    }
+
+    /// IPv6 addresses of a local network that are in use, the gateway's among them.
+    pub(crate) fn used_ipv6_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv6Addr> {
+        let legs = self.records().flat_map(|record| &record.sandbox.endpoints);
+        let legs = legs.filter(|leg| leg.network == network.id).filter_map(|leg| leg.ipv6.as_ref());
+        let mesh = self.mesh_ipv6_address().filter(|_| network.name == names::GATEWAY_BRIDGE);
+        let gateway = network.ipv6.as_ref().and_then(|pool| pool.gateway);
+        legs.map(|leg| leg.address.addr()).chain(gateway).chain(mesh).collect()
+    }
+
+    /// The networks behind this machine's bridges on which anything is.
+    pub(crate) fn bridged(&self) -> impl Iterator<Item = &NetworkDefinition> {
+        self.networks.values().filter(|network| network.is_bridged() && self.in_use(network))
+    }
+
+    /// Whether anything is on a local network.
+    pub(crate) fn in_use(&self, network: &NetworkDefinition) -> bool {
+        let has_mesh = self.node.as_ref().is_some_and(|node| node.ingress_gateway_address.is_some());
+        let mut legs = self.records().flat_map(|record| &record.sandbox.endpoints);
+        has_mesh && network.name == names::GATEWAY_BRIDGE || legs.any(|leg| leg.network == network.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_test_support::formats;
+
+    #[test]
+    fn nothing_is_left_out_of_what_another_release_has_noted() {
+        formats::read::<NetworkDefinition>(include_str!("../../tests/formats/network.json"));
+        formats::read::<SandboxRecord>(include_str!("../../tests/formats/sandbox.json"));
+        formats::read::<NodeRecord>(include_str!("../../tests/formats/node.json"));
+    }
+
+    #[test]
+    fn kernels_that_delay_a_port_that_is_taken_again_are_known_by_their_release() {
+        let old = ["4.18.0-305.25.1.el8_4.x86_64", "4.19.0-5-amd64", "5.4.17-2011.el8uek.x86_64", ""];
+        assert_eq!(old.map(super::delays_reuse), [true; 4]);
+        let new = ["4.18.0-348.el8.x86_64", "4.18.0-553.66.1.el8_10.x86_64", "5.10.0-30-cloud-amd64", "6.1.0+"];
+        assert_eq!(new.map(super::delays_reuse), [false; 4]);
+    }
+}

@@ -1,0 +1,186 @@
+//! What docker's options, `com.docker.network.…`, say of a network with a bridge on this machine.
+//!
+//! Read by the store, by plan and by resolve from the definition, which keeps them as they were given. Invariant: none is passed
+//! over, as it may be one that was to keep something out: what is not heeded is refused when the network is made.
+
+use crate::model::names::LINK_NAME_MAX;
+use crate::model::names::MTU;
+use crate::model::names::is_link_name;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::error::{Error, Result};
+use crate::host::rootless::is_network_closed;
+use crate::model::Family;
+use crate::model::network::NetworkDefinition;
+use crate::state::store::NetworkSpec;
+
+/// What all of them begin with.
+const DOCKERS: &str = "com.docker.network.";
+
+pub(crate) const ICC: &str = "com.docker.network.bridge.enable_icc";
+pub(crate) const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
+pub(crate) const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
+/// The host address on which ports are published that name none.
+pub(crate) const BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
+/// The host has no IPv4 address on the bridge, or one that its owner gives it.
+const INHIBIT: &str = "com.docker.network.bridge.inhibit_ipv4";
+/// Links, with colons between them, from which published ports are reached at the containers' own addresses.
+const TRUSTED: &str = "com.docker.network.bridge.trusted_host_interfaces";
+const MODE_IPV4: &str = "com.docker.network.bridge.gateway_mode_ipv4";
+const MODE_IPV6: &str = "com.docker.network.bridge.gateway_mode_ipv6";
+/// The address of the host as which containers appear outside.
+const SOURCE_IPV4: &str = "com.docker.network.host_ipv4";
+const SOURCE_IPV6: &str = "com.docker.network.host_ipv6";
+/// What the containers' links are called, but for their numbers.
+const PREFIX: &str = "com.docker.network.container_iface_prefix";
+const PREFIX_DEFAULT: &str = "eth";
+/// Leaves room for a number in a link's name.
+const PREFIX_MAX: usize = 12;
+
+/// How a network and what is outside of it reach each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum GatewayMode {
+    /// By the host's addresses.
+    #[default]
+    Nat,
+    /// The same, and who has a way to the containers' own addresses reaches all of their ports.
+    Unprotected,
+    /// By the containers' own addresses, at their published ports.
+    Routed,
+    /// Not at all, and the host has no address there.
+    Isolated,
+}
+
+impl GatewayMode {
+    /// As docker calls it.
+    fn read(value: &str) -> Option<Self> {
+        match value {
+            "nat" => Some(Self::Nat),
+            "nat-unprotected" => Some(Self::Unprotected),
+            "routed" => Some(Self::Routed),
+            "isolated" => Some(Self::Isolated),
+            _ => None,
+        }
+    }
+}
+
+impl NetworkDefinition {
+    fn option<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+        self.options.get(name).and_then(|value| read(value))
+    }
+
+    pub(crate) fn gateway_mode(&self, family: Family) -> GatewayMode {
+        let option = if family == Family::Ipv4 { MODE_IPV4 } else { MODE_IPV6 };
+        self.option(option, GatewayMode::read).unwrap_or_default()
+    }
+
+    /// Whether the host has the gateway's address.
+    pub(crate) fn is_hosts_gateway(&self, family: Family) -> bool {
+        let is_inhibited = family == Family::Ipv4 && self.option(INHIBIT, truth) == Some(true);
+        !is_inhibited && self.gateway_mode(family) != GatewayMode::Isolated
+    }
+
+    /// The address of the host as which containers appear outside; `None` for that of the link by which they leave.
+    pub(crate) fn source_address(&self, family: Family) -> Option<IpAddr> {
+        let option = if family == Family::Ipv4 { SOURCE_IPV4 } else { SOURCE_IPV6 };
+        self.option(option, |value| value.parse().ok())
+    }
+
+    /// The links from which published ports are reached at the containers' own addresses.
+    pub(crate) fn trusted_links(&self) -> impl Iterator<Item = &str> {
+        self.options.get(TRUSTED).into_iter().flat_map(|links| links.split(':'))
+    }
+
+    /// The host address on which ports are published that name none.
+    pub(crate) fn binding(&self) -> Option<IpAddr> {
+        self.option(BINDING, |value| value.parse().ok())
+    }
+}
+
+/// What the links of containers on a network are called, but for their numbers; overlays say nothing of it.
+pub(crate) fn interface_prefix(network: Option<&NetworkDefinition>) -> &str {
+    network.and_then(|network| network.options.get(PREFIX)).map_or(PREFIX_DEFAULT, String::as_str)
+}
+
+/// Refuses what could not be heeded.
+pub(crate) fn check(spec: &NetworkSpec) -> Result<()> {
+    let dockers = spec.options.iter().filter(|(option, _)| option.starts_with(DOCKERS));
+    for (option, value) in dockers {
+        if let Some(reason) = objection(spec, option, value) {
+            return Err(unfit(spec, format!("option {option}={value} {reason}")));
+        }
+    }
+    Ok(())
+}
+
+fn unfit(spec: &NetworkSpec, reason: String) -> Error {
+    Error::InvalidOption { network: spec.name.clone(), reason }
+}
+
+/// What is wrong with an option of docker's, if anything is.
+fn objection(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
+    let (holds, otherwise) = match option {
+        // These are looked at where they are used.
+        MTU | BRIDGE_NAME => return None,
+        ICC | MASQUERADE | INHIBIT => (truth(value).is_some(), "is neither true nor false"),
+        BINDING | SOURCE_IPV4 => (value.parse::<Ipv4Addr>().is_ok(), "is no IPv4 address"),
+        SOURCE_IPV6 => (value.parse::<Ipv6Addr>().is_ok(), "is no IPv6 address"),
+        TRUSTED => (value.split(':').all(|link| is_link_name(link, LINK_NAME_MAX)), "names no links"),
+        PREFIX => (is_link_name(value, PREFIX_MAX), "begins no name of a link: at most 12 characters, without spaces"),
+        MODE_IPV4 | MODE_IPV6 => match GatewayMode::read(value) {
+            Some(GatewayMode::Isolated) => (spec.internal, "is for networks that are made with --internal"),
+            mode => (mode.is_some(), "is none of nat, nat-unprotected, routed and isolated"),
+        },
+        // What docker notes of its own accord.
+        "com.docker.network.bridge.default_bridge" => (truth(value) == Some(false), "is not supported"),
+        "com.docker.network.enable_ipv4" => (truth(value) == Some(!spec.ipv6_only), "is not supported: use --ipv4"),
+        "com.docker.network.enable_ipv6" => (truth(value) == Some(spec.ipv6.is_some()), "is not supported: use --ipv6"),
+        _ => (false, "is not supported"),
+    };
+    let needs_machine = match option {
+        SOURCE_IPV4 | SOURCE_IPV6 | TRUSTED => true,
+        MODE_IPV4 | MODE_IPV6 => {
+            matches!(GatewayMode::read(value), Some(GatewayMode::Unprotected | GatewayMode::Routed))
+        }
+        _ => false,
+    };
+    match holds {
+        false => Some(otherwise),
+        true => (needs_machine && is_network_closed()).then_some("is about links of this machine: run skep as root"),
+    }
+}
+
+/// A bridge's name that the user chose. What is there already is somebody else's, and would go with the network.
+pub(crate) fn own_bridge(name: &str, network: &str) -> Result<String> {
+    let reason = match is_link_name(name, LINK_NAME_MAX) {
+        false => "is no name for a link: at most 15 characters, without spaces and any of / : %",
+        true if crate::kernel::host_links::host_link(name)?.is_some() => "is there already",
+        true => return Ok(name.to_owned()),
+    };
+    Err(Error::InvalidOption { network: network.to_owned(), reason: format!("bridge {name} {reason}") })
+}
+
+fn truth(value: &str) -> Option<bool> {
+    match value.to_ascii_lowercase().as_str() {
+        "true" | "1" => Some(true),
+        "false" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// Whether something is on that is so unless the option says otherwise.
+pub(crate) fn is_on(spec: &NetworkSpec, option: &str) -> bool {
+    spec.options.get(option).and_then(|value| truth(value)).unwrap_or(true)
+}
+
+/// The MTU that was asked for, in octets.
+pub(crate) fn mtu(spec: &NetworkSpec) -> Result<Option<u32>> {
+    let Some(text) = spec.options.get(MTU) else { return Ok(None) };
+    match text.parse() {
+        Ok(mtu) if spec.ipv6.is_some() && mtu < crate::model::ipv6::LEAST_MTU => {
+            Err(unfit(spec, format!("MTU {mtu} is too small for IPv6: at least {}", crate::model::ipv6::LEAST_MTU)))
+        }
+        Ok(mtu @ 68..=65535) => Ok(Some(mtu)),
+        _ => Err(unfit(spec, format!("MTU {text} is not between 68 and 65535"))),
+    }
+}

@@ -1,0 +1,521 @@
+//! Definitions of this machine's networks, one JSON file each below ROOT/networks.
+//!
+//! Used by `skep network …`, `skep run --network` and by [`crate::Net`]. Invariants: names are
+//! unique; subnets of two networks that containers join never overlap; `bridge`, `host` and `none` always exist. Every
+//! change is made under one lock, so concurrent commands see each other's.
+
+use crate::model::network::NetworkDefinition;
+use crate::model::network::NetworkDriver;
+use crate::model::network::PREDEFINED;
+use crate::model::network::is_predefined;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use ipnet::{Ipv4Net, Ipv6Net};
+use skep_common::files::{FileLock, load_all, remove_replaced};
+use skep_common::names::random_id;
+
+use crate::error::{Error, Result};
+use crate::files;
+use crate::host::rootless::is_network_closed;
+use crate::kernel::host_links::HostRoute;
+use crate::kernel::sysctl;
+use crate::model::ids;
+use crate::model::ids::NetworkId;
+use crate::model::ipam::Pool;
+use crate::model::ipv6;
+use crate::model::ipv6::Ipv6Pool;
+use crate::model::macvlan::{Parent, Vlan};
+use crate::model::{ipam, names};
+use crate::state::options;
+
+/// A network to be made.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NetworkSpec {
+    /// Its name.
+    pub name: String,
+    /// How it works: one that containers join.
+    pub driver: NetworkDriver,
+    /// Only keep the settings, for others to be made from. Nothing is made, and nothing is chosen yet.
+    pub config_only: bool,
+    /// Take the settings of that network, which is there for it.
+    pub config_from: Option<String>,
+    /// The id of the swarm's network that it is to be here.
+    pub swarm_id: Option<NetworkId>,
+    /// Its subnet; `None` for the next free one of the default pools.
+    pub subnet: Option<Ipv4Net>,
+    /// This machine may have the subnet elsewhere for now: it moves here from another engine.
+    pub moves_here: bool,
+    /// The bridge's address; `None` for the subnet's first.
+    pub gateway: Option<Ipv4Addr>,
+    /// Part of the subnet from which addresses are taken.
+    pub ip_range: Option<Ipv4Net>,
+    /// Addresses of others in the subnet, by what they are called.
+    pub reserved: BTreeMap<String, Ipv4Addr>,
+    /// IPv6 addresses, too.
+    pub ipv6: Option<Ipv6Pool>,
+    /// No IPv4 addresses.
+    pub ipv6_only: bool,
+    /// No way out, and none in.
+    pub internal: bool,
+    /// Its maker has called it attachable, as every network of a machine is.
+    pub attachable: bool,
+    /// Labels.
+    pub labels: BTreeMap<String, String>,
+    /// Driver options, docker's names: `com.docker.network.…`; without a bridge `parent`, `macvlan_mode` and `ipvlan_mode`.
+    pub options: BTreeMap<String, String>,
+}
+
+impl NetworkSpec {
+    /// Whether it has settings for the default bridge, which is there already.
+    pub(crate) fn is_for_default_bridge(&self) -> bool {
+        let has_settings = self.subnet.is_some() || self.ipv6.is_some() || !self.options.is_empty();
+        let is_plain = !self.config_only && self.swarm_id.is_none();
+        PREDEFINED[0] == (self.name.as_str(), self.driver) && has_settings && is_plain
+    }
+}
+
+/// The networks defined on this machine.
+#[derive(Debug, Clone)]
+pub struct NetworkStore {
+    directory: PathBuf,
+    /// Where subnets are taken from that nobody has named.
+    pub(crate) pools: Arc<[Pool]>,
+}
+
+impl NetworkStore {
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self { directory, pools: ipam::default_pools().into() }
+    }
+
+    /// Every network, the predefined ones first, then by name.
+    ///
+    /// # Errors
+    /// When the directory cannot be read or written, or the host's routes cannot be read.
+    pub fn list(&self) -> Result<Vec<NetworkDefinition>> {
+        let all = load_all(&self.directory)?;
+        if has_predefined(&all) {
+            return Ok(sorted(all));
+        }
+        let _lock = self.lock()?;
+        self.with_predefined().map(sorted)
+    }
+
+    /// The network with this name, id, or unique prefix of an id, in that order.
+    ///
+    /// # Errors
+    /// [`Error::NetworkNotFound`], [`Error::NetworkAmbiguous`].
+    pub fn get(&self, name: &str) -> Result<NetworkDefinition> {
+        find(self.list()?, names::of_network(name))
+    }
+
+    /// Makes a network.
+    ///
+    /// # Errors
+    /// [`Error::InvalidName`], [`Error::NetworkNameTaken`], [`Error::SubnetOverlaps`],
+    /// [`Error::InvalidSubnet`], [`Error::PoolExhausted`].
+    pub fn create(&self, spec: &NetworkSpec) -> Result<NetworkDefinition> {
+        if is_predefined(&spec.name) {
+            return Err(Error::NetworkPredefined { name: spec.name.clone(), verb: "created" });
+        }
+        let _lock = self.lock()?;
+        let existing = self.with_predefined()?;
+        let definition = match names::of_network(&spec.name) {
+            // Users make it to choose its subnet.
+            names::GATEWAY_BRIDGE => define(&gateway_spec(spec), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?,
+            _ => define(spec, None, &existing, &self.pools)?,
+        };
+        if definition.name == names::GATEWAY_BRIDGE && definition.ipv6_only {
+            let reason = "overlays lead out over it by IPv4: leave out --ipv4=false".to_owned();
+            return Err(Error::InvalidOption { network: definition.name, reason });
+        }
+        self.write(&definition)?;
+        Ok(definition)
+    }
+
+    /// Gives the default bridge the settings of `spec` in the place of those it has; its id stays. `clear` is called once they are
+    /// known to be good, and before they count.
+    pub(crate) fn replace_default(
+        &self,
+        spec: &NetworkSpec,
+        clear: impl FnOnce(&NetworkDefinition) -> Result<()>,
+    ) -> Result<NetworkDefinition> {
+        let _lock = self.lock()?;
+        let mut others = self.with_predefined()?;
+        let before = find(others.clone(), &spec.name)?;
+        others.retain(|network| network.id != before.id);
+        let defined = define(spec, Some(names::DEFAULT_BRIDGE), &others, &self.pools)?;
+        clear(&before)?;
+        let definition = NetworkDefinition { id: before.id, ..defined };
+        self.write(&definition)?;
+        Ok(definition)
+    }
+
+    /// The gateway bridge network of overlays, made when there is none, and given IPv6 when the mesh has come to need it.
+    pub(crate) fn gateway_bridge(&self, needs_ipv6: bool) -> Result<NetworkDefinition> {
+        let _lock = self.lock()?;
+        let existing = self.with_predefined()?;
+        let found = existing.iter().find(|network| network.name == names::GATEWAY_BRIDGE).cloned();
+        if let Some(found) = found.clone().filter(|found| found.ipv6.is_some() || !needs_ipv6) {
+            return Ok(found);
+        }
+        let mut definition = match found {
+            Some(found) => found,
+            None => {
+                define(&gateway_spec(&NetworkSpec::default()), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?
+            }
+        };
+        if needs_ipv6 {
+            let others: Vec<&NetworkDefinition> = existing.iter().collect();
+            definition.ipv6 = Some(ipv6(&Ipv6Pool::default(), names::GATEWAY_BRIDGE, &others)?);
+        }
+        self.write(&definition)?;
+        Ok(definition)
+    }
+
+    /// Forgets a network. Whether it is in use is for [`crate::Net::remove_network`] to check.
+    pub(crate) fn forget(&self, id: &NetworkId) -> Result<()> {
+        let _lock = self.lock()?;
+        Ok(remove_replaced(&self.file(id))?)
+    }
+
+    fn with_predefined(&self) -> Result<Vec<NetworkDefinition>> {
+        let mut all: Vec<NetworkDefinition> = load_all(&self.directory)?;
+        for (name, driver) in PREDEFINED {
+            if all.iter().any(|network| network.name == name) {
+                continue;
+            }
+            let definition = match driver.is_joined() {
+                true => {
+                    let spec = NetworkSpec { name: name.to_owned(), driver, ..NetworkSpec::default() };
+                    define(&spec, Some(names::DEFAULT_BRIDGE), &all, &self.pools)?
+                }
+                false => blank(name, driver)?,
+            };
+            self.write(&definition)?;
+            all.push(definition);
+        }
+        Ok(all)
+    }
+
+    fn write(&self, definition: &NetworkDefinition) -> Result<()> {
+        files::store(&self.file(&definition.id), definition)
+    }
+
+    fn file(&self, id: &NetworkId) -> PathBuf {
+        self.directory.join(format!("{id}.json"))
+    }
+
+    fn lock(&self) -> Result<FileLock> {
+        Ok(FileLock::exclusive(&self.directory.join(".lock"))?)
+    }
+}
+
+/// The gateway bridge as a user asked for it: containers of different overlays are kept apart on it unless they are
+/// not meant to be.
+fn gateway_spec(asked: &NetworkSpec) -> NetworkSpec {
+    let mut spec = NetworkSpec { name: names::GATEWAY_BRIDGE.to_owned(), ..asked.clone() };
+    spec.options.entry(options::ICC.to_owned()).or_insert_with(|| "false".to_owned());
+    spec
+}
+
+fn has_predefined(all: &[NetworkDefinition]) -> bool {
+    PREDEFINED.iter().all(|(name, _)| all.iter().any(|network| network.name == *name))
+}
+
+fn sorted(mut all: Vec<NetworkDefinition>) -> Vec<NetworkDefinition> {
+    all.sort_by(|a, b| (!a.is_predefined(), &a.name).cmp(&(!b.is_predefined(), &b.name)));
+    all
+}
+
+/// A full id wins over a name: a network can be named like the id of another.
+fn by_id_or_name<'a>(all: &'a [NetworkDefinition], name: &str) -> Option<&'a NetworkDefinition> {
+    all.iter()
+        .find(|network| network.id.as_str() == name)
+        .or_else(|| all.iter().find(|network| network.is_called(name)))
+}
+
+fn find(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
+    if let Some(found) = by_id_or_name(&all, name) {
+        return Ok(found.clone());
+    }
+    let mut matching = all.into_iter().filter(|network| network.id.as_str().starts_with(name));
+    match (matching.next(), matching.count()) {
+        (Some(found), 0) if !name.is_empty() => Ok(found),
+        (Some(_), more) if !name.is_empty() => {
+            Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count: more + 1 })
+        }
+        _ => Err(Error::NetworkNotFound { name: name.to_owned() }),
+    }
+}
+
+/// The link of the machine that a network's containers are on, if they are on one.
+fn parent(spec: &NetworkSpec) -> Result<Option<Parent>> {
+    let refused = |reason| Error::InvalidOption { network: spec.name.clone(), reason };
+    let parent = Parent::read(spec.driver, &spec.options).map_err(refused)?;
+    if parent.is_some() && is_network_closed() {
+        let reason = "an ordinary user has no link of this machine: choose the driver bridge, or run skep as root";
+        return Err(refused(reason.to_owned()));
+    }
+    Ok(parent)
+}
+
+/// A whole definition from a spec: subnet chosen or checked against the others, gateway, options.
+fn define(
+    spec: &NetworkSpec,
+    bridge: Option<&str>,
+    existing: &[NetworkDefinition],
+    pools: &[Pool],
+) -> Result<NetworkDefinition> {
+    // Docker allows spaces inside a name.
+    if spec.name.ends_with(' ') || !ids::is_name(&spec.name.replace(' ', "_")) {
+        return Err(Error::InvalidName { kind: "network name", value: spec.name.clone() });
+    }
+    if existing.iter().any(|network| network.name == spec.name) {
+        return Err(Error::NetworkNameTaken { name: spec.name.clone() });
+    }
+    if spec.config_only {
+        return settings(spec);
+    }
+    let spec = &with_settings(spec, existing)?;
+    let existing: Vec<&NetworkDefinition> = existing.iter().filter(|network| !network.config_only).collect();
+    options::check(spec)?;
+    let parent = parent(spec)?;
+    let (vlan, parent_mtu) = match &parent {
+        Some(parent) => under(&parent.link, &spec.name, &existing)?,
+        None => (None, None),
+    };
+    let id = spec.swarm_id.clone().map_or_else(|| NetworkId::new(random_id()), Ok)?;
+    let bridge = match (bridge, spec.options.get(options::BRIDGE_NAME)) {
+        _ if parent.is_some() => None,
+        (Some(fixed), _) => Some(fixed.to_owned()),
+        (None, Some(name)) => Some(options::own_bridge(name, &spec.name)?),
+        (None, None) => Some(names::bridge(&id)),
+    };
+    let ipv4 = (!spec.ipv6_only).then(|| ipv4(spec, bridge.as_deref(), &existing, pools)).transpose()?;
+    Ok(NetworkDefinition {
+        version: 1,
+        id,
+        name: spec.name.clone(),
+        driver: spec.driver,
+        created_seconds: now_seconds(),
+        subnet: ipv4.map(|(subnet, _)| subnet),
+        gateway: ipv4.map(|(_, gateway)| gateway),
+        ip_range: spec.ip_range,
+        reserved: spec.reserved.clone(),
+        ipv6: spec.ipv6.as_ref().map(|pool| ipv6(pool, &spec.name, &existing)).transpose()?,
+        ipv6_only: spec.ipv6_only,
+        bridge,
+        parent,
+        vlan,
+        config_only: false,
+        config_from: spec.config_from.clone(),
+        is_swarms: spec.swarm_id.is_some(),
+        internal: spec.internal,
+        attachable: spec.attachable,
+        icc: options::is_on(spec, options::ICC),
+        masquerade: options::is_on(spec, options::MASQUERADE),
+        mtu: options::mtu(spec)?.or(parent_mtu),
+        labels: spec.labels.clone(),
+        options: spec.options.clone(),
+    })
+}
+
+/// The IPv4 side of a network, chosen or checked against the others: its subnet and its gateway.
+fn ipv4(
+    spec: &NetworkSpec,
+    bridge: Option<&str>,
+    existing: &[&NetworkDefinition],
+    pools: &[Pool],
+) -> Result<(Ipv4Net, Ipv4Addr)> {
+    let unfit = |reason: String| Error::InvalidSubnet { network: spec.name.clone(), reason };
+    let subnet = match spec.subnet {
+        Some(subnet) => subnet.trunc(),
+        None => free_subnet(existing, bridge, pools)?,
+    };
+    if subnet.network().is_loopback() || subnet.network().is_multicast() {
+        return Err(unfit(format!("{subnet} is for loopback or multicast: take another subnet")));
+    }
+    let overlapping =
+        existing.iter().find(|network| network.subnet.is_some_and(|other| ipam::overlap(&subnet, &other)));
+    if let Some(NetworkDefinition { name, subnet: Some(other), .. }) = overlapping {
+        return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: format!("network {name} ({other})") });
+    }
+    if let Some(bridge) = bridge.filter(|_| spec.subnet.is_some() && !spec.moves_here) {
+        check_reached(&subnet, bridge)?;
+    }
+    let gateway = match spec.gateway {
+        Some(gateway) => gateway,
+        None => ipam::default_gateway(&subnet).ok_or_else(|| unfit(format!("{subnet} has no room for hosts")))?,
+    };
+    if subnet.prefix_len() > 30 || !ipam::is_host_address(&subnet, gateway) {
+        return Err(unfit(format!("{gateway} cannot be the gateway of {subnet}")));
+    }
+    if spec.ip_range.is_some_and(|range| !subnet.contains(&range)) {
+        return Err(unfit(format!("the address range is outside of {subnet}")));
+    }
+    let stray =
+        spec.reserved.iter().find(|(_, address)| !ipam::is_host_address(&subnet, **address) || **address == gateway);
+    if let Some((name, address)) = stray {
+        return Err(unfit(format!("the auxiliary address {name}={address} is none of the others of {subnet}")));
+    }
+    Ok((subnet, gateway))
+}
+
+/// The IPv6 side of a network, chosen or checked against the others.
+fn ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
+    let unfit = |reason: String| Error::InvalidSubnet { network: network.to_owned(), reason };
+    if !sysctl::has_ipv6() {
+        return Err(unfit("this machine's kernel has IPv6 switched off".to_owned()));
+    }
+    let subnet_of = |network: &NetworkDefinition| network.ipv6.as_ref().and_then(|pool| pool.subnet);
+    let taken: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
+    // Random, and made with the first network.
+    let site = existing.iter().find(|network| network.is_predefined()).map_or("", |network| network.id.as_str());
+    let pool = asked.settle(site, &taken).map_err(unfit)?;
+    let subnet = pool.subnet.unwrap_or_default();
+    let other = existing.iter().find_map(|network| {
+        let other = subnet_of(network).filter(|other| ipv6::overlap(&subnet, other))?;
+        Some(format!("network {} ({other})", network.name))
+    });
+    other.map_or(Ok(pool), |other| Err(Error::SubnetOverlaps { subnet: subnet.into(), other }))
+}
+
+/// What others are to be made from, as it was given.
+fn settings(spec: &NetworkSpec) -> Result<NetworkDefinition> {
+    if spec.config_from.is_some() {
+        let reason = "settings for others cannot be taken from others themselves".to_owned();
+        return Err(Error::InvalidOption { network: spec.name.clone(), reason });
+    }
+    Ok(NetworkDefinition {
+        subnet: spec.subnet.map(|subnet| subnet.trunc()),
+        gateway: spec.gateway,
+        ip_range: spec.ip_range,
+        reserved: spec.reserved.clone(),
+        ipv6: spec.ipv6.clone(),
+        ipv6_only: spec.ipv6_only,
+        config_only: true,
+        internal: spec.internal,
+        labels: spec.labels.clone(),
+        options: spec.options.clone(),
+        ..blank(&spec.name, NetworkDriver::Null)?
+    })
+}
+
+/// A spec with the settings that it takes from another network.
+fn with_settings(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<NetworkSpec> {
+    let Some(source) = &spec.config_from else { return Ok(spec.clone()) };
+    let unfit = |reason: String| Err(Error::InvalidOption { network: spec.name.clone(), reason });
+    if spec.subnet.is_some() || spec.ipv6.is_some() || !spec.options.is_empty() || spec.internal {
+        return unfit(format!("it has the settings of {source}: leave out its own"));
+    }
+    let Some(found) = by_id_or_name(existing, source) else {
+        return unfit(format!(
+            "there is no network {source} here to take the settings from: make one with --config-only"
+        ));
+    };
+    if !found.config_only {
+        return unfit(format!("network {source} is one itself: settings are taken from one made with --config-only"));
+    }
+    Ok(NetworkSpec {
+        subnet: found.subnet,
+        gateway: found.gateway,
+        ip_range: found.ip_range,
+        reserved: found.reserved.clone(),
+        ipv6: found.ipv6.clone(),
+        ipv6_only: found.ipv6_only,
+        internal: found.internal,
+        options: found.options.clone(),
+        config_from: Some(found.name.clone()),
+        ..spec.clone()
+    })
+}
+
+/// The VLAN that a network's parent is, if it is there for networks only, and the octets of a packet on it: links of containers
+/// can have no more.
+fn under(parent: &str, network: &str, existing: &[&NetworkDefinition]) -> Result<(Option<Vlan>, Option<u32>)> {
+    let is_parent = |network: &&&NetworkDefinition| network.parent.as_ref().is_some_and(|other| other.link == parent);
+    let known = existing.iter().find(is_parent).and_then(|network| network.vlan.clone());
+    if let Some(link) = crate::kernel::host_links::host_link(parent)? {
+        return Ok((known, Some(link.mtu)));
+    }
+    if let Some(vlan) = known.or_else(|| Vlan::named(parent))
+        && let Some(link) = crate::kernel::host_links::host_link(&vlan.link)?
+    {
+        return Ok((Some(vlan), Some(link.mtu)));
+    }
+    let reason = format!("its parent {parent} is no link of this machine");
+    Err(Error::InvalidOption { network: network.to_owned(), reason })
+}
+
+fn free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
+    let routes = reached(bridge)?;
+    let free = |pool: &Pool, heeds_all: bool| {
+        let ours = existing.iter().filter_map(|network| network.subnet);
+        let heeded = routes.iter().filter(|it| heeds_all || it.is_near || !pool.is_finer_than(&it.destination));
+        pool.first_free(&ours.chain(heeded.map(|route| route.destination)).collect::<Vec<_>>())
+    };
+    // Where a company's router or a VPN is the way to all private addresses, a part of those has to do.
+    let found = [true, false].into_iter().find_map(|heeds_all| pools.iter().find_map(|pool| free(pool, heeds_all)));
+    found.ok_or(Error::PoolExhausted)
+}
+
+/// What this machine reaches or is itself. A route of the very bridge is not in the way: a bridge outlives the loss of its
+/// definition. Two halves of everything are a default route, as tunnels set it.
+fn reached(bridge: Option<&str>) -> Result<Vec<HostRoute>> {
+    let mut routes = crate::kernel::host_links::host_routes()?;
+    routes.retain(|route| bridge != Some(route.device.as_str()) && route.destination.prefix_len() > 1);
+    Ok(routes)
+}
+
+/// Behind a bridge with the same addresses, this machine would lose what it reaches elsewhere. A part of what is far away may
+/// be free: a tunnel often leads to all addresses of a kind.
+fn check_reached(subnet: &Ipv4Net, bridge: &str) -> Result<()> {
+    let is_lost = |route: &HostRoute| {
+        subnet.contains(&route.destination) || route.is_near && ipam::overlap(subnet, &route.destination)
+    };
+    match reached(Some(bridge))?.into_iter().find(is_lost) {
+        None => Ok(()),
+        Some(HostRoute { destination, device, .. }) => {
+            let other = format!("{destination}, which this machine has at {device}");
+            Err(Error::SubnetOverlaps { subnet: (*subnet).into(), other })
+        }
+    }
+}
+
+fn blank(name: &str, driver: NetworkDriver) -> Result<NetworkDefinition> {
+    Ok(NetworkDefinition {
+        version: 1,
+        id: NetworkId::new(random_id())?,
+        name: name.to_owned(),
+        driver,
+        created_seconds: now_seconds(),
+        subnet: None,
+        gateway: None,
+        ip_range: None,
+        reserved: BTreeMap::new(),
+        ipv6: None,
+        ipv6_only: false,
+        bridge: None,
+        parent: None,
+        vlan: None,
+        config_only: false,
+        config_from: None,
+        is_swarms: false,
+        internal: false,
+        attachable: false,
+        icc: true,
+        masquerade: true,
+        mtu: None,
+        labels: BTreeMap::new(),
+        options: BTreeMap::new(),
+    })
+}
+
+#[expect(clippy::disallowed_methods, reason = "when a network was made is only shown")]
+fn now_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
+}

@@ -1,0 +1,16 @@
+//! Displays an error together with its causes.
+
+/// An error with all its causes, joined by colons: what crosses a pipe or lands in state.json.
+pub(crate) struct DisplayChain<'a, E>(pub(crate) &'a E);
+
+impl<E: std::error::Error> std::fmt::Display for DisplayChain<'_, E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.0)?;
+        let mut source = self.0.source();
+        while let Some(cause) = source {
+            write!(f, ": {cause}")?;
+            source = cause.source();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,145 @@
+//! The first process of a bundle's container, from its first step in the container's namespaces to its program.
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use nix::mount::mount;
+use nix::sched::CloneFlags;
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::{getpid, sethostname, setsid};
+
+use super::super::error::ProcessError;
+use super::super::mounts::make_working_directory;
+use super::super::status::{Message, Step, ask, tell};
+use super::super::sys::schedule::join_new_keyring;
+use super::super::{init, pty, sys, user};
+use super::enter::Entry;
+use super::hooks::{self, Surroundings};
+use super::start_barrier::Gate;
+use super::tree::{self, Tree};
+use super::{Bundle, devices};
+use crate::kernel::post_pivot::{make_read_only, mask, set_sysctl};
+use crate::kernel::pre_exec;
+use crate::kernel::pre_exec::setup_error;
+
+/// Its whole way. Returns only the reason why the program does not run.
+pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd) -> ProcessError {
+    let environment = match settle(bundle, entry, gate, channel) {
+        Ok(environment) => environment,
+        Err(error) => return error,
+    };
+    if let Err(error) = ask(channel.as_fd(), Step::Ready) {
+        return setup_error("whoever makes the container is gone", error);
+    }
+    // From here on whoever starts the container is told, at the gate.
+    let error = match start(bundle, gate, environment) {
+        Ok(environment) => {
+            gate.leave();
+            if bundle.init {
+                // By then, the channel may have the place of one of the gate's files.
+                let error = init::execute(&bundle.plan.arguments, &environment, channel.as_fd());
+                tell(channel.as_fd(), &Message::Failed(error), None);
+                sys::exit_now(1)
+            }
+            pre_exec::execute(&bundle.plan.arguments, &environment)
+        }
+        Err(error) => error,
+    };
+    gate.refuse(&error);
+    sys::exit_now(1)
+}
+
+/// Everything but the program; the result is its environment.
+fn settle(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd) -> Result<Vec<CString>, ProcessError> {
+    setsid().map_err(|error| setup_error("setsid", error))?;
+    if !bundle.keeps_keyring {
+        new_keyring(&bundle.id)?;
+    }
+    set_names(bundle)?;
+    // The modes of what is made here are those that are asked for.
+    umask(Mode::empty());
+    let mut tree = Tree::plant(bundle)?;
+    for (mount, copied) in bundle.mounts.iter().zip(&entry.copies) {
+        tree.place(mount, copied.as_ref(), &entry.cgroups)?;
+    }
+    let has_own_dev =
+        |mount: &super::Mount| mount.target.trim_end_matches('/') == "/dev" && mount.options.bind.is_some();
+    if !bundle.mounts.iter().any(has_own_dev) {
+        devices::make(&tree.root, &bundle.devices, bundle.namespace(CloneFlags::CLONE_NEWUSER).is_some())?;
+    }
+    make_working_directory(&tree.root, &bundle.plan.working_directory)
+        .map_err(|error| setup_error("cannot make the working directory", error))?;
+    ask(channel.as_fd(), Step::Mounted).map_err(|error| setup_error("whoever makes the container is gone", error))?;
+    let state = bundle.state("created", getpid().as_raw());
+    hooks::run("createContainer", bundle.hooks.create_container().as_ref(), &state, &Surroundings::default())?;
+    tree::enter(bundle)?;
+    let terminal = furnish(bundle, &tree.read_only_later, channel)?;
+    // Its descriptors are about to be closed.
+    drop(tree);
+    if let (Some(root), Some(namespace)) = (&bundle.shared_root, &entry.mounts) {
+        tree::share(root, namespace)?;
+    }
+    let identity = user::resolve(&bundle.plan.user)?;
+    let kept: [BorrowedFd<'_>; 2] = gate.files().map(AsFd::as_fd);
+    let environment = pre_exec::prepare(&bundle.plan, &identity, terminal, channel.as_fd(), &kept)?;
+    pre_exec::look_up(&bundle.plan.arguments, &environment)?;
+    Ok(environment)
+}
+
+/// What is done in the container's own root; the result is its terminal, if it has one.
+fn furnish(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) -> Result<Option<OwnedFd>, ProcessError> {
+    if let Some(flags) = bundle.propagation {
+        mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
+            .map_err(|error| setup_error("cannot change how mounts travel", error.desc()))?;
+    }
+    bundle.sysctls.iter().try_for_each(|(name, value)| set_sysctl(name, value))?;
+    let terminal = match bundle.plan.terminal {
+        true => Some(open_terminal(bundle, channel).map_err(|error| setup_error("cannot make a terminal", error))?),
+        false => None,
+    };
+    read_only.iter().try_for_each(|path| tree::forbid_writing(path))?;
+    if bundle.read_only {
+        tree::forbid_writing("/")?;
+    }
+    bundle.read_only_paths.iter().try_for_each(|path| make_read_only(path))?;
+    mask(&bundle.masked_paths)?;
+    Ok(terminal)
+}
+
+fn open_terminal(bundle: &Bundle, channel: &OwnedFd) -> io::Result<OwnedFd> {
+    let (master, slave) = pty::open_pair(bundle.plan.terminal_size)?;
+    pty::bind_console(&slave)?;
+    tell(channel.as_fd(), &Message::Terminal, Some(master.as_fd()));
+    Ok(slave)
+}
+
+/// Waits at the gate, and runs the hooks behind it: as the container's program, which may not do more either.
+fn start(bundle: &Bundle, gate: &Gate, environment: Vec<CString>) -> Result<Vec<CString>, ProcessError> {
+    gate.wait().map_err(|error| setup_error("cannot wait to be started", error))?;
+    let surroundings = Surroundings { directory: None, environment: Some(environment.clone()) };
+    let state = bundle.state("created", getpid().as_raw());
+    hooks::run("startContainer", bundle.hooks.start_container().as_ref(), &state, &surroundings)?;
+    Ok(environment)
+}
+
+fn new_keyring(id: &str) -> Result<(), ProcessError> {
+    let name = CString::new(format!("_ses.{id}")).unwrap_or_default();
+    match join_new_keyring(Some(&name)) {
+        // A kernel without keys keeps none for the caller either.
+        Err(error) if error.raw_os_error() != Some(libc::ENOSYS) => {
+            Err(setup_error("cannot make a session keyring", error))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn set_names(bundle: &Bundle) -> Result<(), ProcessError> {
+    if let Some(name) = &bundle.hostname {
+        sethostname(name).map_err(|error| setup_error("cannot set the host name", error.desc()))?;
+    }
+    if let Some(name) = &bundle.domainname {
+        sys::set_domainname(name).map_err(|error| setup_error("cannot set the domain name", error))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! Mounts of the host's below which a container can mount for the host, too: `-v /a:/b:rshared`.
+//!
+//! Whoever makes a container has left the groups in which the host's mounts tell each other of what is mounted below them (see
+//! [`super::harden`]), and nobody comes back by making mounts. So [`find`] looks for the host's own mount, by way of a process
+//! that is where this one came from, and [`join`] puts the container's into the group of that one once everything is in its
+//! place: what was mounted there before is the container's alone.
+
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use nix::fcntl::{OFlag, open};
+use nix::mount::{MsFlags, mount};
+use nix::sys::stat::{Mode, fstat, stat};
+
+use super::cgroup::unescape;
+use super::config::{Mount, MountKind, Propagation};
+use super::copy_tree::identity;
+use super::error::{KernelError, Result};
+use super::harden;
+use super::pre_exec::plain;
+use super::walk::{Links, Missing, Root, descriptor_path};
+use crate::kernel::sys::mount_api;
+
+/// A mount of a container's, and the one of the host's whose group it is to join.
+#[derive(Debug, Clone)]
+pub(crate) struct Peer {
+    /// Path inside the container.
+    target: String,
+    /// Device and inode of what has to be seen there.
+    shown: (u64, u64),
+    of_host: Rc<OwnedFd>,
+}
+
+/// A line of /proc/PID/mountinfo.
+#[derive(Debug, PartialEq, Eq)]
+struct Entry {
+    id: u64,
+    point: String,
+    is_shared: bool,
+}
+
+/// The host's mounts, as somebody sees them who is among them.
+struct Host {
+    /// /proc/PID/root
+    root: PathBuf,
+    table: Vec<Entry>,
+}
+
+/// Finds the host's part of the mounts that are to be shared with it.
+///
+/// # Errors
+/// [`KernelError::NotShared`]: the host itself does not share it with anybody.
+pub(crate) fn find(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<Peer>> {
+    let mut found = Vec::new();
+    for wanted in mounts {
+        let MountKind::Bind { source, propagation, recursive, .. } = &wanted.kind else { continue };
+        if !matches!(propagation, Propagation::Shared | Propagation::Rshared) {
+            continue;
+        }
+        if !mount_api::have_groups() {
+            warnings.push(not_seen(&wanted.target, "that takes Linux 5.15"));
+            continue;
+        }
+        match Host::of(source).map_err(|error| invalid(source, error))? {
+            Some(host) => {
+                let with_below = *recursive && *propagation == Propagation::Rshared;
+                host.peers(source, &wanted.target, with_below, &mut found)?;
+            }
+            None => warnings.push(not_seen(&wanted.target, "whoever started it has ended: start it again")),
+        }
+    }
+    Ok(found)
+}
+
+fn invalid(path: &Path, source: io::Error) -> KernelError {
+    KernelError::MountSource { path: path.to_owned(), source }
+}
+
+pub(super) fn not_seen(target: &str, why: &str) -> String {
+    format!("what is mounted below {target} inside the container will not show on the host: {why}")
+}
+
+impl Host {
+    /// `None` where nobody is left who has the mounts from which this process came.
+    fn of(source: &Path) -> io::Result<Option<Self>> {
+        let Some(namespace) = harden::left_namespace() else { return Ok(None) };
+        let wanted = identity(&stat(source)?);
+        for entry in fs::read_dir("/proc")?.flatten() {
+            let process = entry.path();
+            let is_there = fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
+            let root = process.join("root");
+            // Somebody may have another root there, or the name of a namespace that is gone.
+            if is_there && stat(&below(&root, source)).is_ok_and(|found| identity(&found) == wanted) {
+                let Ok(table) = fs::read_to_string(process.join("mountinfo")) else { continue };
+                return Ok(Some(Self { root, table: table.lines().filter_map(Entry::parse).collect() }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The mount that a source is on and, if asked for, those below the source.
+    fn peers(&self, source: &Path, target: &str, with_below: bool, found: &mut Vec<Peer>) -> Result<()> {
+        let failed = |error| invalid(source, error);
+        let real = fs::canonicalize(source).map_err(failed)?;
+        let opened = self.open(&real).map_err(failed)?;
+        let id = mount_id(&opened).map_err(failed)?;
+        let own = self.table.iter().find(|entry| entry.id == id);
+        let own = own.ok_or_else(|| failed(io::Error::other("the host has it no more")))?;
+        if !own.is_shared {
+            return Err(KernelError::NotShared { path: source.to_owned(), mount: own.point.clone() });
+        }
+        let mut add = |entry: &Entry, target: String, shown: &OwnedFd| -> io::Result<()> {
+            let of_host = self.open(Path::new(&entry.point))?;
+            // Another mount may lie on top of it.
+            if mount_id(&of_host)? == entry.id {
+                found.push(Peer { target, shown: identity(&fstat(shown)?), of_host: Rc::new(of_host) });
+            }
+            Ok(())
+        };
+        add(own, target.to_owned(), &opened).map_err(failed)?;
+        for entry in self.table.iter().filter(|entry| with_below && entry.is_shared && entry.id != id) {
+            let Ok(rest) = Path::new(&entry.point).strip_prefix(&real) else { continue };
+            let target = Path::new(target).join(rest).display().to_string();
+            // What cannot be reached, as the directory of a user's own file system, is not the container's either.
+            if let Err(error) = self.open(Path::new(&entry.point)).and_then(|shown| add(entry, target, &shown)) {
+                tracing::debug!(%error, path = entry.point, "a mount is not shared with a container");
+            }
+        }
+        Ok(())
+    }
+
+    fn open(&self, path: &Path) -> io::Result<OwnedFd> {
+        Ok(open(&below(&self.root, path), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
+    }
+}
+
+fn below(root: &Path, path: &Path) -> PathBuf {
+    root.join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// The number by which the table of mounts knows the one that a file was opened through.
+fn mount_id(file: &OwnedFd) -> io::Result<u64> {
+    let text = fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()))?;
+    let number = text.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
+    number.ok_or_else(|| io::Error::other("the kernel does not say on which mount it is"))
+}
+
+impl Entry {
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.split(' ');
+        let id = fields.next()?.parse().ok()?;
+        let point = unescape(fields.nth(3)?);
+        let is_shared = fields.skip(1).take_while(|field| *field != "-").any(|field| field.starts_with("shared:"));
+        Some(Self { id, point, is_shared })
+    }
+}
+
+/// Has the container's mounts join their groups. The caller is in the container's root, and everything is mounted there.
+/// The result is what the user should know.
+pub(crate) fn join(peers: &[Peer]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for peer in peers {
+        if let Err(error) = join_one(peer) {
+            warnings.push(not_seen(&peer.target, &plain(error)));
+        }
+    }
+    warnings
+}
+
+fn join_one(peer: &Peer) -> io::Result<()> {
+    let mounted = Root::open(Path::new("/"))?.walk(&peer.target, Links::Follow, Missing::Fail)?;
+    if identity(&fstat(&mounted)?) != peer.shown {
+        // The user has mounted something else there.
+        return Ok(());
+    }
+    // Only who is in no group can join one.
+    mount(None::<&str>, descriptor_path(&mounted).as_str(), None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
+    mount_api::join_group(mounted.as_fd(), peer.of_host.as_fd())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_table_says_which_mounts_are_shared() {
+        let entry = |line: &str| Entry::parse(line).unwrap();
+        let of = |id, point: &str, is_shared| Entry { id, point: point.to_owned(), is_shared };
+        assert_eq!(entry("36 35 98:0 /x /a\\040b rw shared:1 master:2 - ext4 /dev/x rw"), of(36, "/a b", true));
+        assert_eq!(entry("37 35 98:0 / /a rw master:2 - ext4 shared:1 rw"), of(37, "/a", false));
+        assert_eq!(entry("38 35 98:0 / /a rw - ext4 /dev/x rw"), of(38, "/a", false));
+        assert_eq!(Entry::parse("x"), None);
+    }
+
+    #[test]
+    fn a_file_tells_on_which_mount_it_is() {
+        let id = mount_id(&fs::File::open("/proc/self/status").unwrap().into()).unwrap();
+        let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
+        let found = table.lines().filter_map(Entry::parse).find(|entry| entry.id == id);
+        assert_eq!(found.unwrap().point, "/proc");
+    }
+}

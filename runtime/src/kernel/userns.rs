@@ -1,0 +1,444 @@
+//! Containers of root with ids of their own (`--userns auto`), made as a bundle's are: their first process makes its mounts
+//! itself, in a user namespace in which it is root.
+//!
+//! What comes from the host is handed to it as copies of mounts, as it may not even look there. The root file system is an
+//! overlay that is mounted here, on top of layers that the kernel shows by the container's ids.
+
+use std::env;
+use std::ffi::CString;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MntFlags, umount2};
+use nix::sched::CloneFlags;
+use nix::sys::stat::SFlag;
+use oci_spec::runtime::Hooks;
+
+use super::bundle::devices::Node;
+use super::bundle::hooks::{self, Surroundings};
+use super::bundle::options::Options;
+use super::bundle::start_barrier;
+use super::bundle::start_barrier::Gate;
+use super::bundle::{self, Bundle, Launched, Provided, What, launch};
+use super::cgroup::Paths;
+use super::config::{DeviceNode, KernelConfig, MemoryFile, Mount, MountKind, Namespace, Propagation, Shm};
+use super::container::{Stdio, stream};
+use super::error::{KernelError, Result};
+use super::layers::Layers;
+use super::mounts::{self, file_error, open_source};
+use super::pre_exec::Plan;
+use super::secret_files::MemoryFiles;
+use super::subids::OwnIds;
+use super::sys;
+use super::sys::mount_api;
+use super::walk::descriptor_path;
+use super::{propagation, spec};
+
+/// Options of what is the kernel's own.
+const QUIET: &str = "nosuid,nodev,noexec";
+
+/// A container whose first process is about to wait at its gate.
+pub(super) struct Waiting {
+    bundle: Bundle,
+    /// The gate's directory.
+    gate: PathBuf,
+}
+
+/// What [`create`] has made.
+pub(super) struct Made {
+    pub(super) waiting: Waiting,
+    pub(super) launched: Launched,
+    pub(super) memory_files: Option<MemoryFiles>,
+}
+
+impl Waiting {
+    /// Lets the program run, which waits already or is on its way there.
+    pub(super) fn start(&self, pid: i32) -> Result<()> {
+        let said = start_barrier::pass(&self.gate)
+            .map_err(|source| KernelError::System { call: "read (what the first process says)", source })?;
+        if let Some(failure) = said {
+            return Err(KernelError::Process(failure));
+        }
+        let surroundings = Surroundings { directory: Some(self.bundle.directory.clone()), environment: None };
+        let state = self.bundle.state("running", pid);
+        Ok(hooks::run("poststart", self.bundle.hooks.poststart().as_ref(), &state, &surroundings)?)
+    }
+}
+
+/// Makes the container up to the point where only its program has to be executed. Its cgroups are there.
+pub(super) fn create(
+    config: &KernelConfig,
+    ids: OwnIds,
+    plan: Plan,
+    directory: &Path,
+    stdio: Stdio,
+    warnings: &mut Vec<String>,
+) -> Result<Made> {
+    if config.writable_cgroups {
+        Paths::find(&config.cgroup)?.give_to(ids.user, ids.group)?;
+    }
+    let users = users_of(&config.namespaces.network)?;
+    let mut furniture = Furniture { config, ids, users, mounts: Vec::new(), copies: Vec::new() };
+    furniture.mount_root()?;
+    furniture.add_usual()?;
+    let mut wanted: Vec<&Mount> = config.mounts.iter().collect();
+    wanted.sort_by_key(|mount| mounts::depth(&mount.target));
+    wanted.into_iter().try_for_each(|mount| furniture.add(mount, warnings))?;
+    furniture.add_files()?;
+    let memory_files = furniture.add_memory_files()?;
+    // Hooks may look there.
+    spec::write(config, directory, None)?;
+    let gate = config.state_dir.join(&config.id);
+    fs::create_dir_all(&gate).map_err(|source| file_error("create", &gate, source))?;
+    let shut = Gate::make(&gate).map_err(|source| file_error("make a gate in", &gate, source))?;
+    let bundle = furniture.bundle(plan, directory)?;
+    let provided = Provided { streams: Some(streams(stdio, ids)?), copies: Some(furniture.copies) };
+    let launched = beside(&config.rootfs.merged, || launch(&bundle, shut, provided))??;
+    Ok(Made { waiting: Waiting { bundle, gate }, launched, memory_files })
+}
+
+/// Works in the directory in which the root file system lies. The container's root finds it from there: the way to it leads
+/// through directories that are closed to everybody but the host's.
+fn beside<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
+    let place = merged.parent().unwrap_or(Path::new("/"));
+    fs::set_permissions(place, Permissions::from_mode(0o711)).map_err(|source| file_error("open", place, source))?;
+    env::set_current_dir(place).map_err(|source| file_error("enter", place, source))?;
+    let done = work();
+    env::set_current_dir("/").map_err(|source| file_error("enter", Path::new("/"), source))?;
+    Ok(done)
+}
+
+/// The user namespace in which the container's network is.
+fn users_of(network: &Namespace) -> Result<OwnedFd> {
+    let Namespace::Path(path) = network else {
+        return Err(KernelError::Config("a container with ids of its own needs a network of its own".to_owned()));
+    };
+    let found = File::open(path).and_then(|namespace| sys::users_of(namespace.as_fd()));
+    found.map_err(|source| file_error("find the user namespace of", path, source))
+}
+
+fn streams(stdio: Stdio, ids: OwnIds) -> Result<[OwnedFd; 3]> {
+    ids.give_streams(&stdio);
+    let (stdin, stdout, stderr) = match stdio {
+        Stdio::Fds { stdin, stdout, stderr } => (stdin, stdout, stderr),
+        Stdio::Terminal => (None, None, None),
+    };
+    Ok([stream(stdin)?, stream(stdout)?, stream(stderr)?])
+}
+
+/// Directories of the host as the container's ids show them, for this process alone and as long as this lives.
+struct Covered(Vec<PathBuf>);
+
+impl Drop for Covered {
+    fn drop(&mut self) {
+        for path in self.0.iter().rev() {
+            if let Err(error) = umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+                tracing::warn!(%error, path = %path.display(), "still shown by a container's ids");
+            }
+        }
+    }
+}
+
+/// What is mounted in a container, in the order in which it is.
+struct Furniture<'a> {
+    config: &'a KernelConfig,
+    ids: OwnIds,
+    users: OwnedFd,
+    mounts: Vec<bundle::Mount>,
+    /// Of each mount, what is copied for it of the host's.
+    copies: Vec<Option<OwnedFd>>,
+}
+
+impl Furniture<'_> {
+    /// Shows a copied mount's files by the container's ids.
+    fn show(&self, path: &Path, copy: &OwnedFd) -> Result<()> {
+        mount_api::change(copy.as_fd(), false, (libc::MOUNT_ATTR_IDMAP, 0), Some(self.users.as_fd()))
+            .map_err(|source| KernelError::NoOwnIds { path: path.to_owned(), source })
+    }
+
+    fn cover(&self, mut directories: Vec<PathBuf>) -> Result<Covered> {
+        directories.sort();
+        directories.dedup();
+        let mut covered = Covered(Vec::with_capacity(directories.len()));
+        for directory in directories {
+            let failed = |source: io::Error| KernelError::NoOwnIds { path: directory.clone(), source };
+            let path = CString::new(directory.as_os_str().as_bytes()).map_err(|error| failed(error.into()))?;
+            let copy = mount_api::copy_mounts(&path, false).map_err(failed)?;
+            self.show(&directory, &copy)?;
+            mount_api::attach(copy.as_fd(), &path).map_err(failed)?;
+            covered.0.push(directory);
+        }
+        Ok(covered)
+    }
+
+    fn mount_root(&self) -> Result<()> {
+        let rootfs = &self.config.rootfs;
+        mounts::make_directories(rootfs)?;
+        let mut directories = places(&rootfs.lower_base, &rootfs.lower)?;
+        directories.extend(rootfs.upper.parent().map(Path::to_owned));
+        let _covered = self.cover(directories)?;
+        let mounted = self.ids.as_root(|| mounts::mount_overlay(rootfs));
+        mounted.map_err(|source| KernelError::System { call: "capset", source })?.map_err(|error| match error {
+            // Before Linux 5.19, it takes no layers that are shown by other ids.
+            KernelError::Overlay { path, source } => KernelError::NoOwnIds { path, source },
+            other => other,
+        })
+    }
+
+    /// What every container has, but where the user has something else.
+    fn add_usual(&mut self) -> Result<()> {
+        let config = self.config;
+        let is_free =
+            |target: &str| !config.mounts.iter().any(|mount| Path::new(target).starts_with(Path::new(&mount.target)));
+        let sys = format!("{QUIET},ro");
+        let shared_memory = match &config.shm {
+            Shm::Private(size) => Some(format!("{QUIET},mode=1777,size={size}")),
+            Shm::Path(_) | Shm::Missing => None,
+        };
+        // Of a namespace that is the host's, it gets neither message queues nor cgroups.
+        let queues = (config.namespaces.ipc != Namespace::Host).then_some(QUIET);
+        let usual = [
+            ("proc", "/proc", Some(QUIET)),
+            ("tmpfs", "/dev", Some("nosuid,strictatime,mode=755,size=65536k")),
+            ("devpts", "/dev/pts", Some("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5")),
+            ("tmpfs", "/dev/shm", shared_memory.as_deref()),
+            ("mqueue", "/dev/mqueue", queues),
+            ("sysfs", "/sys", Some(sys.as_str())),
+        ];
+        for (kind, target, options) in usual {
+            if let Some(options) = options.filter(|_| is_free(target)) {
+                self.add_new(What::FileSystem { kind: kind.to_owned(), source: kind.to_owned() }, target, options);
+            }
+        }
+        if config.namespaces.cgroup != Namespace::Host && is_free("/sys/fs/cgroup") {
+            self.add_new(What::Cgroups, "/sys/fs/cgroup", if config.writable_cgroups { "" } else { "ro" });
+        }
+        match &config.shm {
+            Shm::Path(path) if is_free("/dev/shm") => {
+                let (opened, _) = open_source(path, "")?;
+                self.add_copy("/dev/shm", path, copied(path, &opened, false)?, Propagation::default());
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn add_new(&mut self, what: What, target: &str, options: &str) {
+        let options: Vec<String> = options.split(',').map(str::to_owned).collect();
+        self.mounts.push(bundle::Mount { target: target.to_owned(), what, options: Options::parse(&options) });
+        self.copies.push(None);
+    }
+
+    fn add_copy(&mut self, target: &str, source: &Path, copy: OwnedFd, propagation: Propagation) {
+        let mut options = Options::parse(&["bind".to_owned()]);
+        options.propagation.push(mounts::propagation_flags(propagation));
+        let what = What::Bind { source: source.to_owned(), ids: None };
+        self.mounts.push(bundle::Mount { target: target.to_owned(), what, options });
+        self.copies.push(Some(copy));
+    }
+
+    /// What the user asks for.
+    fn add(&mut self, wanted: &Mount, warnings: &mut Vec<String>) -> Result<()> {
+        let target = wanted.target.as_str();
+        match &wanted.kind {
+            MountKind::Tmpfs { options } => {
+                let read_only = if wanted.read_only { ",ro" } else { "" };
+                let options = format!("mode=1777,{QUIET},{options}{read_only}");
+                self.add_new(
+                    What::FileSystem { kind: "tmpfs".to_owned(), source: "tmpfs".to_owned() },
+                    target,
+                    &options,
+                );
+            }
+            MountKind::Image { layers, subpath } => self.add_image(target, layers, subpath)?,
+            MountKind::Bind {
+                source,
+                subpath,
+                propagation,
+                recursive,
+                writable_below,
+                nosuid,
+                nodev,
+                noexec,
+                own_ids,
+                ..
+            } => {
+                if matches!(propagation, Propagation::Shared | Propagation::Rshared) {
+                    warnings.push(propagation::not_seen(target, "it has a user namespace of its own"));
+                }
+                let (opened, _) = open_source(source, subpath)?;
+                let copy = copied(source, &opened, *recursive)?;
+                if *own_ids {
+                    self.show(source, &copy)?;
+                }
+                let flags = [
+                    (wanted.read_only, libc::MOUNT_ATTR_RDONLY),
+                    (*nosuid, libc::MOUNT_ATTR_NOSUID),
+                    (*nodev, libc::MOUNT_ATTR_NODEV),
+                    (*noexec, libc::MOUNT_ATTR_NOEXEC),
+                ];
+                let flags = flags.into_iter().filter(|(asked, _)| *asked).fold(0, |flags, (_, flag)| flags | flag);
+                restrict(source, &copy, flags, *recursive && !writable_below)?;
+                self.add_copy(target, source, copy, *propagation);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_image(&mut self, target: &str, layers: &Layers, subpath: &str) -> Result<()> {
+        let _covered = self.cover(places(&layers.base, &layers.names)?)?;
+        let shown = mounts::show_image(&self.config.rootfs, layers)?;
+        let (opened, _) = open_source(shown.path(), subpath)?;
+        let copy = copied(shown.path(), &opened, false)?;
+        restrict(shown.path(), &copy, libc::MOUNT_ATTR_RDONLY, false)?;
+        self.add_copy(target, shown.path(), copy, Propagation::default());
+        Ok(())
+    }
+
+    /// Files and devices of the host's.
+    fn add_files(&mut self) -> Result<()> {
+        let config = self.config;
+        for file in &config.files {
+            let (opened, _) = open_source(&file.source, "")?;
+            let copy = copied(&file.source, &opened, false)?;
+            self.show(&file.source, &copy)?;
+            restrict(&file.source, &copy, if file.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 }, false)?;
+            self.add_copy(&file.target, &file.source, copy, Propagation::default());
+        }
+        for device in &config.devices {
+            let (opened, _) = open_source(&device.source, "")?;
+            let copy = copied(&device.source, &opened, false)?;
+            self.add_copy(&device.target, &device.source, copy, Propagation::default());
+        }
+        Ok(())
+    }
+
+    /// Files in memory are made as the container's: not every kernel can show these by other ids.
+    fn add_memory_files(&mut self) -> Result<Option<MemoryFiles>> {
+        let config = self.config;
+        if config.memory_files.is_empty() {
+            return Ok(None);
+        }
+        let own = |file: &MemoryFile| match self.ids.outside((file.uid, file.gid)) {
+            Some((uid, gid)) => Ok(MemoryFile { uid, gid, ..file.clone() }),
+            None => Err(KernelError::Config(format!(
+                "{} is to belong to {}:{}, whom the container does not have",
+                file.target, file.uid, file.gid
+            ))),
+        };
+        let files = config.memory_files.iter().map(own).collect::<Result<Vec<_>>>()?;
+        let directory = mounts::aside(&config.rootfs);
+        let made = mounts::mount_memory_files(&directory, &files, config)?;
+        for (index, file) in files.iter().enumerate() {
+            let source = directory.join(index.to_string());
+            let (opened, _) = open_source(&source, "")?;
+            let copy = copied(&source, &opened, false)?;
+            restrict(&source, &copy, libc::MOUNT_ATTR_RDONLY, false)?;
+            self.add_copy(&file.target, &source, copy, Propagation::default());
+        }
+        umount2(&directory, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &directory, error.into()))?;
+        Ok(Some(made))
+    }
+
+    fn bundle(&mut self, plan: Plan, directory: &Path) -> Result<Bundle> {
+        let config = self.config;
+        let mut specification = spec::specification(config)?;
+        let hooks: Option<Hooks> = serde_json::from_value(specification["hooks"].take())
+            .map_err(|error| KernelError::Config(format!("hooks: {error}")))?;
+        // From where `launch` is called.
+        let rootfs = config.rootfs.merged.file_name().map(PathBuf::from).unwrap_or_default();
+        let has_own_names = config.namespaces.uts == Namespace::Private;
+        Ok(Bundle {
+            id: config.id.clone(),
+            version: "1.0.2".to_owned(),
+            annotations: None,
+            directory: directory.to_owned(),
+            rootfs,
+            read_only: config.rootfs.read_only,
+            propagation: None,
+            namespaces: self.namespaces(),
+            shared_root: None,
+            links: Default::default(),
+            users: None,
+            time_offsets: String::new(),
+            hostname: config.hostname.clone().filter(|_| has_own_names),
+            domainname: config.domainname.clone().filter(|_| has_own_names),
+            mounts: std::mem::take(&mut self.mounts),
+            mount_label: Some(config.rootfs.label.clone()).filter(|label| !label.is_empty()),
+            devices: config.device_nodes.iter().map(node).collect(),
+            sysctls: config.sysctls.clone(),
+            masked_paths: config.masked_paths.clone(),
+            read_only_paths: config.read_only_paths.clone(),
+            plan,
+            init: config.init,
+            hooks: hooks.unwrap_or_default(),
+            cgroup: config.cgroup.clone(),
+            no_pivot: false,
+            // The last mile makes one.
+            keeps_keyring: true,
+        })
+    }
+
+    fn namespaces(&self) -> Vec<bundle::Namespace> {
+        let names = &self.config.namespaces;
+        let (own, users) = (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
+        let all = [
+            ("network", CloneFlags::CLONE_NEWNET, &names.network),
+            ("pid", CloneFlags::CLONE_NEWPID, &names.pid),
+            ("ipc", CloneFlags::CLONE_NEWIPC, &names.ipc),
+            ("uts", CloneFlags::CLONE_NEWUTS, &names.uts),
+            ("cgroup", CloneFlags::CLONE_NEWCGROUP, &names.cgroup),
+            ("mount", CloneFlags::CLONE_NEWNS, &own),
+            ("user", CloneFlags::CLONE_NEWUSER, &users),
+        ];
+        let namespace = |(name, kind, wanted): (&str, CloneFlags, &Namespace)| {
+            let path = match wanted {
+                Namespace::Host => return None,
+                Namespace::Private => None,
+                Namespace::Path(path) => Some(path.clone()),
+            };
+            Some(bundle::Namespace { name: name.to_owned(), kind, path })
+        };
+        all.into_iter().filter_map(namespace).collect()
+    }
+}
+
+/// Where the layers are that have these names, which may be links.
+fn places(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
+    let place = |name: &String| {
+        let path = base.join(name);
+        fs::canonicalize(&path).map_err(|source| file_error("find", &path, source))
+    };
+    names.iter().map(place).collect()
+}
+
+/// Copies what the host has mounted at an opened path.
+fn copied(path: &Path, opened: &OwnedFd, recursive: bool) -> Result<OwnedFd> {
+    let copy = || mount_api::copy_mounts(&CString::new(descriptor_path(opened))?, recursive);
+    copy().map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
+}
+
+/// Sets `MOUNT_ATTR_…`, and with `below` on all that is mounted below, too.
+fn restrict(path: &Path, copy: &OwnedFd, flags: u64, below: bool) -> Result<()> {
+    if flags == 0 {
+        return Ok(());
+    }
+    mount_api::change(copy.as_fd(), below, (flags, 0), None)
+        .map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
+}
+
+fn node(wanted: &DeviceNode) -> Node {
+    Node {
+        path: wanted.target.clone(),
+        kind: if wanted.kind == 'b' { SFlag::S_IFBLK } else { SFlag::S_IFCHR },
+        major: wanted.major.into(),
+        minor: wanted.minor.into(),
+        mode: wanted.mode,
+        uid: wanted.uid.unwrap_or(0),
+        gid: wanted.gid.unwrap_or(0),
+    }
+}

@@ -1,0 +1,154 @@
+//! What a shim works from: launch.json, made anew by every start, lost at reboot.
+//!
+//! Written by the starter, read by the shim (at its start and at every restart), by `exec` and by
+//! whoever cleans up after a killed shim. Invariant: it is on disk before the kernel holds
+//! anything for the container but its network.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use skep_net::HostPort;
+
+use crate::error::{Error, Result};
+use crate::files;
+use crate::kernel::process::ProcessId;
+use crate::kernel::{AppArmor, KernelConfig};
+use crate::logs::settings::LogSettings;
+use crate::records::config::{HealthCheck, RestartPolicy};
+use crate::records::roots::ContainerPaths;
+
+/// Everything about one container that its shim has to know.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Launch {
+    pub(crate) version: u32,
+    /// For the kernel.
+    #[serde(alias = "sandbox")]
+    pub(crate) container: KernelConfig,
+    /// Processes whose namespaces the container joins, by their numbers.
+    #[serde(default)]
+    pub(crate) joined: Vec<ProcessId>,
+    pub(crate) restart: RestartPolicy,
+    pub(crate) auto_remove: bool,
+    /// The shim skips the removal while `restart` holds its lock. Shims of 0.1.0 do not.
+    #[serde(default)]
+    pub(crate) honors_restart_lock: bool,
+    /// It was read from sandbox.json: the container's shim is of the first release, and reads that file.
+    #[serde(skip)]
+    pub(crate) is_legacy: bool,
+    /// It is one of the swarm's.
+    #[serde(default)]
+    pub(crate) is_task: bool,
+    pub(crate) stdin_open: bool,
+    pub(crate) stdin_once: bool,
+    /// Number of the signal that asks it to stop.
+    pub(crate) stop_signal: i32,
+    /// Seconds; -1 is never.
+    pub(crate) stop_timeout: i64,
+    #[serde(default)]
+    pub(crate) health: Option<HealthCheck>,
+    pub(crate) log: LogSettings,
+    /// The name server at 127.0.0.11, for networks whose containers have names.
+    #[serde(default)]
+    pub(crate) dns: Option<DnsSettings>,
+    /// The resolv.conf that it was given without one: the machine's may be another by the time that it gets one.
+    #[serde(default)]
+    pub(crate) resolv_conf: Option<String>,
+    /// Published ports, as they are on the host.
+    #[serde(default)]
+    pub(crate) ports: Vec<HostPort>,
+    /// Those of them to which nobody is passed on who comes over IPv6.
+    #[serde(default)]
+    pub(crate) ipv4_ports: Vec<HostPort>,
+}
+
+impl Launch {
+    /// Reads the launch in force.
+    ///
+    /// # Errors
+    /// There is none, or it is damaged.
+    pub(crate) fn load(paths: &ContainerPaths) -> Result<Self> {
+        Self::find(paths)?.ok_or_else(|| Error::file("read", paths.launch())(io::ErrorKind::NotFound.into()))
+    }
+
+    /// Reads the launch in force, in the format of whichever release started the container. `None` if it is not started.
+    ///
+    /// # Errors
+    /// The file is damaged.
+    pub(crate) fn find(paths: &ContainerPaths) -> Result<Option<Self>> {
+        if let Some(launch) = files::load(&paths.launch())? {
+            return Ok(Some(launch));
+        }
+        Ok(files::load::<Self>(&paths.legacy_launch())?.map(|mut launch| {
+            launch.is_legacy = true;
+            // That release applied no profile, and `exec` is confined like the container.
+            launch.container.apparmor = AppArmor::Unconfined;
+            launch
+        }))
+    }
+
+    /// Writes it where, and in the format in which, the container's shim reads it.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub(crate) fn store(&self, paths: &ContainerPaths) -> Result<()> {
+        if !self.is_legacy {
+            return files::store_for_now(&paths.launch(), self);
+        }
+        let path = paths.legacy_launch();
+        let mut document =
+            serde_json::to_value(self).map_err(|source| Error::Damaged { path: path.clone(), source })?;
+        if let Some(fields) = document.as_object_mut()
+            && let Some(container) = fields.remove("container")
+        {
+            fields.insert("sandbox".to_owned(), container);
+        }
+        files::store_for_now(&path, &document)
+    }
+}
+
+/// What the container's name server answers from.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DnsSettings {
+    /// Record files of its networks.
+    pub(crate) record_files: Vec<PathBuf>,
+    /// Who is asked for other names; empty with `host_servers` false is nobody.
+    pub(crate) servers: Vec<SocketAddr>,
+    /// Ask those in the host's resolv.conf.
+    pub(crate) host_servers: bool,
+    /// What other containers are called here, by these names, and everywhere.
+    #[serde(default)]
+    pub(crate) links: BTreeMap<String, String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::roots::Roots;
+    use skep_test_support::formats;
+
+    #[test]
+    fn a_container_that_another_release_has_started_is_known_whole() {
+        formats::read::<Launch>(include_str!("../tests/formats/launch.json"));
+    }
+
+    #[test]
+    #[allow(clippy::unwrap_used)]
+    fn a_launch_of_the_first_release_is_read_and_written_back_in_its_format() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().to_owned();
+        let paths = Roots { root: root.clone(), run_root: root, cgroup_parent: "/skep".into() }.container("c");
+        std::fs::create_dir_all(&paths.run).unwrap();
+        std::fs::write(paths.legacy_launch(), include_str!("../tests/formats/sandbox.json")).unwrap();
+        let mut launch = Launch::load(&paths).unwrap();
+        assert_eq!(launch.container.process.args, ["sleep", "100000"]);
+        launch.restart = RestartPolicy::Always;
+        launch.store(&paths).unwrap();
+        let written: serde_json::Value = files::load(&paths.legacy_launch()).unwrap().unwrap();
+        assert!(written["sandbox"].is_object() && written["container"].is_null() && !paths.launch().exists());
+        assert_eq!(Launch::load(&paths).unwrap(), launch);
+        paths.remove_run_directory().unwrap();
+    }
+}

@@ -1,0 +1,559 @@
+//! What a kill -9 left, put right by the next command.
+//!
+//! | killed | left | healed into |
+//! |---|---|---|
+//! | `create` | directory without config.json, perhaps a name | removed |
+//! | `start` before the shim | network, launch.json | network given back, container as before |
+//! | shim | running processes, cgroup, network, state "running" | processes killed, exited 137; started again if its policy says so |
+//! | `rm` | removing.json | removal carried on, with volumes only if they were to go |
+//! | the disk's power | damaged state.json | exited 255; as after the end of its shim |
+//! | the machine | state "running" of another boot | exited 255; started again by `recover`, or removed if it was to be at its end |
+//!
+//! Invariant: whoever heals holds the container's lock; a container whose lock is held by another
+//! process is that process' business.
+
+use crate::records::state::KILLED;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_common::error::MACHINE_WENT_DOWN;
+
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
+use crate::files::{self, Durability, FileLock};
+use crate::kernel::process::ProcessId;
+use crate::kernel::{self, process};
+use crate::launch::Launch;
+use crate::lifecycle::dependencies;
+use crate::lifecycle::start::StartOptions;
+use crate::records::config::{ContainerRecord, RestartPolicy};
+use crate::records::list::{ContainerSummary, Kept, summary};
+use crate::records::restart_policy::wanted as restart_wanted;
+use crate::records::state::{ContainerState, Status};
+use crate::runtime::Runtime;
+
+/// Exit code of a container that the machine's end took along (as docker has it).
+const LOST: i32 = 255;
+/// How old a directory without a lock has to be.
+const MOMENT: Duration = Duration::from_secs(60);
+
+/// The containers of a node as they were found.
+pub(crate) struct Found {
+    /// Without their networks.
+    pub(crate) containers: Vec<ContainerSummary>,
+    /// The ids of those that run, and whose shims live.
+    minded: BTreeSet<String>,
+}
+
+impl Runtime {
+    /// Puts right whatever killed commands and shims left: containers, networks, directories.
+    ///
+    /// # Errors
+    /// The state cannot be read. What cannot be healed is logged.
+    pub fn heal(&self) -> Result<()> {
+        let found = self.look_at_all()?;
+        self.sweep_around(&found)
+    }
+
+    /// Every container, after healing those that need it. Of one that is sound, each file is read at most once, and not at all
+    /// where another process has done so since it changed.
+    pub(crate) fn look_at_all(&self) -> Result<Found> {
+        let (ids, boot) = (self.ids()?, skep_common::procfs::boot_id());
+        let mut found = Found { containers: Vec::with_capacity(ids.len()), minded: BTreeSet::new() };
+        let (known, left) = (&self.known.containers, self.roots().known());
+        let is_first = known.take_over(&left);
+        let kept = known.get_each(&self.roots().containers(), &ids, |of| self.read(of));
+        for (id, kept) in ids.iter().zip(kept) {
+            let Some(kept) = kept.ok().filter(|kept| self.is_sound(id, kept, &boot)) else {
+                found.containers.extend(self.load_healed(id));
+                continue;
+            };
+            let mut container = kept.summary.clone();
+            if container.state.status.is_active() {
+                found.minded.insert(id.clone());
+            }
+            container.state = self.with_health(id, container.state);
+            found.containers.push(container);
+        }
+        if is_first {
+            known.leave(&left);
+        }
+        Ok(found)
+    }
+
+    /// As [`Self::record`], for who asks for it again and again: only what has changed is read.
+    ///
+    /// # Errors
+    /// As of [`Self::record`].
+    pub fn known_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
+        let id = self.resolve(name_or_id)?;
+        let kept = self.known.containers.get_one_of_many(&self.paths(&id).directory, |of| self.read(of));
+        let boot = skep_common::procfs::boot_id();
+        let sound = kept.ok().filter(|kept| self.is_sound(&id, kept, &boot));
+        match sound.and_then(|kept| Some((kept.record(&self.paths(&id).record())?, kept.summary.state.clone()))) {
+            Some((record, state)) => Ok((record, self.with_health(&id, state))),
+            None => self.record(&id).map(|(record, state)| (Arc::new(record), state)),
+        }
+    }
+
+    /// Whether a container is as it was read, and needs no healing.
+    fn is_sound(&self, id: &str, kept: &Kept, boot: &str) -> bool {
+        let is_alive = |shim| kept.shim.is_alive(shim);
+        !self.is_left(id, &kept.summary.state, boot, is_alive, || kept.auto_remove)
+    }
+
+    /// What is in a container's directory, unless it is half made.
+    fn read(&self, directory: &Path) -> Result<Kept> {
+        let id = directory.file_name().unwrap_or_default().to_string_lossy();
+        let paths = self.paths(&id);
+        match (files::load(&paths.record())?, files::load(&paths.state())?) {
+            (Some(record), Some(state)) => Ok(Kept::new(record, state)),
+            _ => Err(Error::NoSuchContainer(id.into_owned())),
+        }
+    }
+
+    /// Takes away what is left of containers that are gone, or do not run.
+    pub(crate) fn sweep_around(&self, found: &Found) -> Result<()> {
+        self.sweep_run_root_but(&found.minded)?;
+        self.sweep_networks_but(&found.minded)
+    }
+
+    /// A container that needs it, healed as far as can be; `None` when it is gone, half made, or damaged.
+    fn load_healed(&self, id: &str) -> Option<ContainerSummary> {
+        let healed = self.heal_one(id);
+        if let Err(error) = &healed {
+            tracing::warn!(container.id = %id, error = %DisplayChain(error), "not healed");
+        }
+        let record = match files::load::<ContainerRecord>(&self.paths(id).record()) {
+            Ok(record) => record?,
+            Err(error) => {
+                tracing::warn!(container.id = %id, %error, "container left out");
+                return None;
+            }
+        };
+        let state = match self.state(id) {
+            Ok(state) if healed.is_err() => self.unhealed(id, state?),
+            Ok(state) => state?,
+            Err(error) => {
+                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "state not known");
+                unknown_state(&record)
+            }
+        };
+        Some(summary(&record, state))
+    }
+
+    /// Starts, after a reboot, the containers that are to run always. Returns what failed.
+    ///
+    /// # Errors
+    /// The state cannot be read.
+    pub fn recover(&self) -> Result<Vec<(String, Error)>> {
+        let marker = self.roots().boot_marker();
+        let boot = skep_common::procfs::boot_id();
+        let is_done = || fs::read_to_string(&marker).is_ok_and(|done| done == boot);
+        if is_done() {
+            return Ok(Vec::new());
+        }
+        let _lock = FileLock::exclusive(&self.roots().run_root.join("recover.lock"))?;
+        if is_done() {
+            return Ok(Vec::new());
+        }
+        let (mut failed, mut waiting) = (Vec::new(), Vec::new());
+        let wanted = self.recovery_plan(&boot)?;
+        let mut records = self.records()?;
+        // Who takes any address would take those that others have asked for.
+        records.sort_by_key(|record| {
+            !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
+        });
+        for record in dependencies::in_order(records) {
+            if let Err(error) = self.revive(&record, &boot, &wanted, &mut waiting) {
+                failed.push((record, error));
+            }
+        }
+        // One may have missed what another brings, or a disk that is there by now.
+        let again = |record: &ContainerRecord| self.launch(&record.id, None, true, StartOptions::default());
+        failed.retain(|(record, _)| !wanted.contains(&record.id) || again(record).is_err());
+        if !waiting.is_empty() {
+            files::store(&self.roots().waiting(), &waiting)?;
+        }
+        files::replace(&marker, boot.as_bytes(), 0o600)?;
+        files::remove_replaced(&self.roots().recovery_plan())?;
+        Ok(failed.into_iter().map(|(record, error)| (record.name, error)).collect())
+    }
+
+    /// Starts one container after a reboot, if it is `wanted`. It is among the `waiting` while its network is not here.
+    fn revive(&self, record: &ContainerRecord, boot: &str, wanted: &[String], waiting: &mut Vec<String>) -> Result<()> {
+        let id = &record.id;
+        self.heal_one(id)?;
+        let state = self.state(id)?;
+        // As docker, also one that is not said to have run: nobody has waited for the disk to know that.
+        if record.config.auto_remove && state.as_ref().is_none_or(|state| state.boot_id != boot) {
+            return match self.lock(id) {
+                Ok(_lock) => self.tear_down(id, true),
+                Err(error) if error.is_not_found() => Ok(()),
+                Err(error) => Err(error),
+            };
+        }
+        match state {
+            // One that was started, and perhaps stopped, since the boot is not to be started again.
+            Some(state) if state.boot_id == boot || !wanted.contains(id) => Ok(()),
+            Some(_) if self.has_to_wait(record, waiting) => {
+                waiting.push(id.clone());
+                Ok(())
+            }
+            Some(_) => self.launch(id, None, true, StartOptions::default()).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Starts what [`Self::recover`] has left because a network of the swarm was not here yet, as far as it is by now.
+    /// Returns how many still wait.
+    ///
+    /// # Errors
+    /// The state cannot be read or written. What cannot be started is logged.
+    pub fn recover_waiting(&self) -> Result<usize> {
+        let path = self.roots().waiting();
+        let Some(ids) = files::load::<Vec<String>>(&path)? else { return Ok(0) };
+        let (boot, mut left) = (skep_common::procfs::boot_id(), Vec::new());
+        for id in &ids {
+            // Removed meanwhile, or somebody has started it.
+            let Some(state) = self.state(id)?.filter(|state| state.boot_id != boot) else { continue };
+            let Ok((record, _)) = self.record(id) else { continue };
+            if self.has_to_wait(&record, &left) {
+                left.push(id.clone());
+            } else if !state.status.is_active()
+                && let Err(error) = self.launch(id, None, true, StartOptions::default())
+            {
+                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "not started after a reboot");
+            }
+        }
+        match left.len() {
+            0 => files::remove_replaced(&path)?,
+            count if count < ids.len() => files::store(&path, &left)?,
+            _ => {}
+        }
+        Ok(left.len())
+    }
+
+    /// Whether it is on a network of the swarm that this machine does not carry yet, or needs one of those that are `waiting`.
+    fn has_to_wait(&self, record: &ContainerRecord, waiting: &[String]) -> bool {
+        let waits = |other: &str| self.resolve(other).is_ok_and(|id| waiting.contains(&id));
+        let mut overlays = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
+        overlays.any(|endpoint| self.net().inspect_network(&endpoint.network).is_err())
+            || dependencies::needs(record).into_iter().any(waits)
+    }
+
+    /// The containers that are to be started. On disk before the first of them is healed: whoever goes on
+    /// after a kill could not tell any more which of them ran.
+    fn recovery_plan(&self, boot: &str) -> Result<Vec<String>> {
+        let path = self.roots().recovery_plan();
+        match files::load::<(String, Vec<String>)>(&path) {
+            Ok(Some((of, ids))) if of == boot => return Ok(ids),
+            Ok(_) | Err(Error::Damaged { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        let wanted = |record: &ContainerRecord| {
+            let before = self.state(&record.id).unwrap_or_else(|_| Some(unknown_state(record))).unwrap_or_default();
+            match record.config.restart {
+                RestartPolicy::No => false,
+                RestartPolicy::Always => before.status != Status::Created,
+                RestartPolicy::UnlessStopped => before.status != Status::Created && !before.stopped_by_user,
+                // A machine that goes down in order has the end on record, and has put off what follows from it.
+                policy @ RestartPolicy::OnFailure(_) if before.status == Status::Exited => {
+                    !before.stopped_by_user && restart_wanted(policy, before.exit_code, before.restart_count)
+                }
+                RestartPolicy::OnFailure(_) => before.status.is_active(),
+            }
+        };
+        let ids: Vec<String> = self.records()?.into_iter().filter(wanted).map(|record| record.id).collect();
+        files::store(&path, &(boot, &ids))?;
+        Ok(ids)
+    }
+
+    /// Heals one container, unless another command is changing it.
+    pub(crate) fn heal_one(&self, id: &str) -> Result<()> {
+        if !self.needs_healing(id)? {
+            return Ok(());
+        }
+        match FileLock::attempt_existing(&self.paths(id).lock()) {
+            Ok(Some(lock)) => self.heal_and_resume(id, lock).map(drop),
+            Ok(None) => Ok(()),
+            Err(error) if error.is_not_found() => {
+                if self.is_abandoned(id) {
+                    self.sweep(id)
+                } else {
+                    Ok(())
+                }
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Heals one container, and starts it again if its restart policy says so; tells whether it did.
+    pub(crate) fn heal_and_resume(&self, id: &str, lock: FileLock) -> Result<bool> {
+        let resumes = self.heal_locked(id)?;
+        drop(lock);
+        if resumes {
+            self.launch(id, None, true, StartOptions::default())?;
+        }
+        Ok(resumes)
+    }
+
+    /// Changes a container that has been healed, under its lock.
+    pub(crate) fn change_healed<T>(&self, id: &str, change: impl FnOnce() -> Result<T>) -> Result<T> {
+        let lock = self.lock(id)?;
+        let resumes = self.heal_locked(id)?;
+        let outcome = change();
+        drop(lock);
+        if resumes {
+            self.launch(id, None, true, StartOptions::default())?;
+        }
+        outcome
+    }
+
+    /// Whether nobody works on a directory that has neither config.json nor lock: whoever makes or
+    /// removes a container needs but a moment for the step.
+    fn is_abandoned(&self, id: &str) -> bool {
+        let paths = self.paths(id);
+        let modified = fs::metadata(&paths.directory).and_then(|status| status.modified());
+        let age = modified.ok().and_then(|modified| modified.elapsed().ok());
+        !paths.record().exists() && age.is_some_and(|age| age > MOMENT)
+    }
+
+    fn is_transient(&self, id: &str) -> bool {
+        let record = files::load::<ContainerRecord>(&self.paths(id).record());
+        record.ok().flatten().is_some_and(|record| record.config.auto_remove)
+    }
+
+    fn needs_healing(&self, id: &str) -> Result<bool> {
+        let paths = self.paths(id);
+        if !paths.record().exists() {
+            return Ok(paths.directory.exists());
+        }
+        let state = match self.state(id) {
+            // The shim, if there is one, is going to replace it.
+            Err(Error::Damaged { .. }) => return Ok(self.connect(id).is_err()),
+            state => state?.unwrap_or_default(),
+        };
+        let boot = skep_common::procfs::boot_id();
+        Ok(self.is_left(id, &state, &boot, ProcessId::is_alive, || self.is_transient(id)))
+    }
+
+    /// Whether whoever minded a container in this state was killed.
+    fn is_left(
+        &self,
+        id: &str,
+        state: &ContainerState,
+        boot: &str,
+        is_alive: impl FnOnce(ProcessId) -> bool,
+        is_transient: impl FnOnce() -> bool,
+    ) -> bool {
+        match state.shim {
+            Some(shim) => state.boot_id != boot || !is_alive(shim),
+            // One that is to be removed at its end is gone, unless whoever removes it was killed.
+            None => {
+                let ended = state.status == Status::Exited && state.started_at.is_some();
+                state.status.is_active()
+                    || self.paths(id).run.exists()
+                    || (ended && is_transient() && !self.paths(id).is_being_restarted())
+            }
+        }
+    }
+
+    /// Heals one container. The caller holds its lock. Tells whether its restart policy wants it started again.
+    pub(crate) fn heal_locked(&self, id: &str) -> Result<bool> {
+        if !self.needs_healing(id)? {
+            return Ok(false);
+        }
+        let Some(record) = files::load::<ContainerRecord>(&self.paths(id).record())? else {
+            return self.sweep(id).map(|()| false);
+        };
+        let (mut state, damaged) = match self.state(id) {
+            Err(Error::Damaged { .. }) => (unknown_state(&record), true),
+            state => (state?.unwrap_or_default(), false),
+        };
+        let rebooted = !state.boot_id.is_empty() && state.boot_id != skep_common::procfs::boot_id();
+        let was_active = state.status.is_active();
+        tracing::warn!(container.id = %id, rebooted, "healing");
+        if let Some(ended) = self.last_word(id, &state) {
+            state = ended;
+        }
+        let is_cut_short = state.status.is_active();
+        let exit_code = if is_cut_short { KILLED } else { state.exit_code };
+        // What ended with the machine did not end now.
+        let died = is_cut_short && !rebooted;
+        let remove = record.config.auto_remove && state.started_at.is_some() && !self.paths(id).is_being_restarted();
+        // An ordinary user's containers may have no cgroup by which their processes would be found.
+        if let Some(init) = state.init.filter(|_| !rebooted)
+            && let Err(error) = process::signal(init, libc::SIGKILL)
+        {
+            tracing::warn!(container.id = %id, %error, "its first process cannot be ended");
+        }
+        self.tear_down(id, remove)?;
+        if remove {
+            if died {
+                self.tell_end(&record, &state, KILLED);
+            }
+            return Ok(false);
+        }
+        // After a reboot, `recover` decides.
+        let resumes = was_active
+            && !rebooted
+            && !state.stopped_by_user
+            && restart_wanted(record.config.restart, exit_code, state.restart_count);
+        if is_cut_short {
+            state = ContainerState {
+                status: Status::Exited,
+                exit_code: if rebooted || damaged { LOST } else { KILLED },
+                finished_at: Some(process::now()),
+                error: match (damaged, rebooted) {
+                    (true, _) => "the container's state.json was damaged".to_owned(),
+                    (false, true) if record.is_task() => MACHINE_WENT_DOWN.to_owned(),
+                    (false, true) => String::new(),
+                    (false, false) => "the container's shim was killed".to_owned(),
+                },
+                ..state
+            };
+        }
+        state.init = None;
+        state.shim = None;
+        state.restart_count += u32::from(resumes);
+        state.store(&self.paths(id), Durability::Durable)?;
+        self.forget_last_word(id);
+        if died {
+            self.tell_end(&record, &state, state.exit_code);
+        }
+        Ok(resumes)
+    }
+
+    /// How a container has ended, if the shim that `state` names could not put that on record.
+    fn last_word(&self, id: &str, state: &ContainerState) -> Option<ContainerState> {
+        let ended = files::load::<ContainerState>(&self.roots().ended().join(id)).ok()??;
+        (ended.shim == state.shim && ended.boot_id == state.boot_id).then_some(ContainerState { shim: None, ..ended })
+    }
+
+    /// One that stays does no harm: it counts for no other shim.
+    pub(crate) fn forget_last_word(&self, id: &str) {
+        files::remove_file(&self.roots().ended().join(id)).ok();
+    }
+
+    /// How a container stands that cannot be healed.
+    pub(crate) fn unhealed(&self, id: &str, state: ContainerState) -> ContainerState {
+        self.last_word(id, &state).unwrap_or_else(|| presumed(state))
+    }
+
+    /// Says in the journal what the shim could not.
+    fn tell_end(&self, record: &ContainerRecord, state: &ContainerState, exit_code: i32) {
+        let seconds = state.started_at.map_or(0, |started| process::now().duration_since(started).as_secs());
+        let said = [("exitCode", &*exit_code.to_string()), ("execDuration", &*seconds.to_string())];
+        self.journal().container(record, "die", &said);
+    }
+
+    /// Gives back what a container holds of the kernel and the network; with `remove`, the
+    /// container itself, too. Idempotent. The caller holds the lock, or is the shim's.
+    pub(crate) fn tear_down(&self, id: &str, remove: bool) -> Result<()> {
+        let paths = self.paths(id);
+        let launch = Launch::find(&paths);
+        let mounted = matches!(launch, Ok(Some(_)));
+        let deleted = match launch {
+            Ok(Some(launch)) => kernel::delete(&launch.container).map_err(Error::from),
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
+        };
+        let left = self.leave_networks(id).and(self.release_volumes(id));
+        // Kept for the next attempt when something is still there.
+        let emptied = if deleted.is_ok() && left.is_ok() { paths.remove_run_directory() } else { Ok(()) };
+        if mounted
+            && emptied.is_ok()
+            && let Ok(Some(record)) = files::load(&paths.record())
+        {
+            self.journal().unmounted(&record);
+        }
+        let removed = if remove { self.delete_files(id, true) } else { Ok(()) };
+        deleted.and(left).and(emptied).and(removed)
+    }
+
+    fn leave_networks(&self, id: &str) -> Result<()> {
+        let sandbox = skep_net::SandboxId::new(id)?;
+        let left = self.net().sandbox(&sandbox).unwrap_or_default();
+        match self.net().disconnect(&sandbox) {
+            Ok(()) | Err(skep_net::Error::SandboxNotFound { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        if let Some(sandbox) = left {
+            self.journal().legs("disconnect", &sandbox);
+        }
+        Ok(())
+    }
+
+    /// Whether the container's state says that it runs, and its shim lives.
+    fn is_active(&self, id: &str) -> bool {
+        let state = self.state(id).ok().flatten().unwrap_or_default();
+        state.status.is_active() && state.shim.is_some_and(|shim| shim.is_alive())
+    }
+
+    /// Takes away the networks of containers that neither run nor are being started.
+    pub(crate) fn sweep_networks(&self) -> Result<()> {
+        self.sweep_networks_but(&BTreeSet::new())
+    }
+
+    fn sweep_networks_but(&self, minded: &BTreeSet<String>) -> Result<()> {
+        let live = |id: &skep_net::SandboxId| {
+            let id = id.as_str();
+            if minded.contains(id) || !skep_common::names::is_id(id) || self.is_active(id) {
+                return true;
+            }
+            match FileLock::attempt_existing(&self.paths(id).lock()) {
+                Ok(Some(_lock)) => match self.state(id) {
+                    Ok(state) => state.is_some_and(|state| state.shim.is_some()),
+                    Err(_) => true,
+                },
+                Ok(None) => true,
+                Err(_) => false,
+            }
+        };
+        self.net().gc(live)?;
+        Ok(())
+    }
+
+    /// Removes what is left of a container that has no config.json: half made, or half removed.
+    pub(crate) fn sweep(&self, id: &str) -> Result<()> {
+        self.tear_down(id, false)?;
+        self.delete_files(id, false)
+    }
+
+    /// Directories below the run root whose container is gone.
+    fn sweep_run_root_but(&self, minded: &BTreeSet<String>) -> Result<()> {
+        for id in self.run_ids()?.iter() {
+            if !minded.contains(id) && !self.paths(id).directory.exists() {
+                self.tear_down(id, false)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Where its shim has left no word: without its processes a container has ended, by the code that healing is going to give it.
+fn presumed(state: ContainerState) -> ContainerState {
+    let rebooted = state.boot_id != skep_common::procfs::boot_id();
+    let lives = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
+    if lives || !state.status.is_active() {
+        return state;
+    }
+    ContainerState {
+        status: Status::Exited,
+        init: None,
+        shim: None,
+        exit_code: if rebooted { LOST } else { KILLED },
+        finished_at: Some(process::now()),
+        error: "how the container has ended could not be put on record".to_owned(),
+        ..state
+    }
+}
+
+/// What a container whose state.json cannot be read is taken for: it may have run.
+fn unknown_state(record: &ContainerRecord) -> ContainerState {
+    ContainerState { status: Status::Running, started_at: Some(record.created), ..ContainerState::default() }
+}

@@ -1,0 +1,109 @@
+//! Takes the address pools from Docker's `daemon.json`, and reports the settings there that skep ignores.
+//!
+//! `userns-remap` is read by [`crate::lifecycle::user_namespace`], and the registry settings by `skep_image`.
+
+use serde_json::{Map, Value};
+use skep_common::daemon_json::{self, PATH as SETTINGS};
+use skep_net::Pool;
+
+use crate::runtime::Runtime;
+
+/// The setting that says where subnets of networks are taken from.
+const POOLS: &str = "default-address-pools";
+
+/// What containers and images would miss, after where to say it. The rest is about docker's daemon.
+const ELSEWHERE: [(&str, &[&str]); 7] = [
+    ("give containers --log-driver and --log-opt", &["log-driver", "log-opts"]),
+    (
+        "give containers the flags of `run` for it",
+        &[
+            "default-ulimits",
+            "default-shm-size",
+            "default-ipc-mode",
+            "default-cgroupns-mode",
+            "dns",
+            "dns-opts",
+            "dns-search",
+            "init",
+            "ip",
+            "no-new-privileges",
+            "seccomp-profile",
+        ],
+    ),
+    (
+        "set the default bridge by `network create --subnet SUBNET bridge`, and its --ipv6 and --opt",
+        &["bip", "fixed-cidr", "fixed-cidr-v6", "ipv6", "mtu", "icc"],
+    ),
+    ("give `network create` its --opt", &["default-network-opts"]),
+    ("set SKEP_ROOT, SKEP_RUN_ROOT and SKEP_CGROUP_PARENT", &["data-root", "exec-root", "cgroup-parent"]),
+    ("set HTTPS_PROXY, HTTP_PROXY and NO_PROXY", &["proxies", "http-proxy", "https-proxy", "no-proxy"]),
+    ("give `skep agent` the flags for it", &["labels", "node-generic-resources", "metrics-addr"]),
+];
+
+impl Runtime {
+    /// What docker's settings for this machine say to nobody, and where to say it: a sentence for each place.
+    pub fn unheeded_settings(&self) -> Vec<String> {
+        daemon_json::read().map_or_else(|error| vec![error.to_string()], |settings| unheeded(&settings))
+    }
+}
+
+/// Where docker's settings have subnets taken from that nobody names; nowhere, if they do not say.
+pub(crate) fn address_pools() -> Vec<Pool> {
+    // Every command calls this. Those that depend on the file report its errors.
+    pools(&daemon_json::read().unwrap_or_default()).flatten().collect()
+}
+
+/// `None` for each that is no range of IPv4 addresses with a size that fits.
+fn pools(settings: &Map<String, Value>) -> impl Iterator<Item = Option<Pool>> {
+    let listed = settings.get(POOLS).and_then(Value::as_array).into_iter().flatten();
+    listed.map(|pool| Pool::new(pool["base"].as_str()?.parse().ok()?, pool["size"].as_u64()?.try_into().ok()?))
+}
+
+fn unheeded(settings: &Map<String, Value>) -> Vec<String> {
+    let is_set = |name: &&&str| settings.get(**name).is_some_and(|value| !is_nothing(value));
+    let sentence = |(remedy, names): (&str, &[&str])| {
+        let names: Vec<&str> = names.iter().filter(is_set).copied().collect();
+        (!names.is_empty()).then(|| format!("{SETTINGS}: skep ignores {} ({remedy})", names.join(", ")))
+    };
+    let unfit = pools(settings).zip(1..).filter(|(pool, _)| pool.is_none()).map(|(_, number)| {
+        format!("{SETTINGS}: skep ignores entry {number} of {POOLS} (it takes an IPv4 base, and a size from its length to 30)")
+    });
+    ELSEWHERE.into_iter().filter_map(sentence).chain(unfit).collect()
+}
+
+fn is_nothing(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::Bool(true) | Value::Number(_) => false,
+        Value::String(text) => text.is_empty(),
+        Value::Array(values) => values.is_empty(),
+        Value::Object(values) => values.is_empty(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_said_elsewhere_is_named_with_the_place() {
+        let text = br#"{
+            "userns-remap": "default", "live-restore": true, "insecure-registries": [], "init": false,
+            "log-opts": {"max-size": "10m"}, "log-driver": "json-file", "registry-mirrors": ["https://mirror"]
+        }"#;
+        let logs =
+            "/etc/docker/daemon.json: skep ignores log-driver, log-opts (give containers --log-driver and --log-opt)";
+        assert_eq!(unheeded(&daemon_json::parse(text).unwrap_or_default()), [logs]);
+    }
+
+    #[test]
+    fn pools_are_taken_as_far_as_they_can_be() {
+        let text = br#"{"default-address-pools": [
+            {"base": "10.7.0.0/16", "size": 24}, {"base": "fd00::/48", "size": 64}, {"base": "10.8.0.0/16", "size": 8}, 5
+        ]}"#;
+        let taken: Vec<Option<Pool>> = pools(&serde_json::from_slice(text).unwrap_or_default()).collect();
+        assert_eq!(taken, ["10.7.0.0/16".parse().ok().and_then(|base| Pool::new(base, 24)), None, None, None]);
+        let said = unheeded(&daemon_json::parse(text).unwrap_or_default());
+        assert!(taken[0].is_some() && said.len() == 3 && said[0].contains("entry 2 of"), "{said:?}");
+    }
+}

@@ -1,0 +1,176 @@
+//! The shim's loop: one poll(2), one handler for each thing that can happen.
+
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use nix::poll::{PollFlags, PollTimeout};
+use skep_net::dns::Server;
+
+use super::Shim;
+use super::poll::{Source, Watched};
+use super::prober::Prober;
+use super::run_state::Phase;
+use crate::launch::Launch;
+use crate::logs::LogStream;
+use crate::records::state::{HealthResult, Status};
+use crate::{files, kernel};
+
+impl Shim {
+    /// Minds the container until its last life is over.
+    pub(super) fn mind(&mut self) {
+        loop {
+            for (source, events) in self.wait() {
+                self.handle(source, events);
+            }
+            self.clients.drop_gone();
+            if self.on_time() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for something to happen.
+    fn wait(&mut self) -> Vec<(Source, PollFlags)> {
+        let trims = self.trim_at.take_if(|at| *at <= Instant::now()).is_some();
+        let mut watched = Watched::default();
+        watched.add(Source::Signals, Some(self.signals.as_fd()), PollFlags::POLLIN);
+        watched.add(Source::Listener, Some(self.clients.listener()), PollFlags::POLLIN);
+        let life = self.phase.life();
+        if let Some(life) = life {
+            if !self.output.holds_up(&self.clients) {
+                for stream in [LogStream::Stdout, LogStream::Stderr] {
+                    watched.add(Source::Output(stream), life.ends.output(stream), PollFlags::POLLIN);
+                }
+            }
+            watched.add(Source::Input, life.ends.waiting_input(), PollFlags::POLLOUT);
+            watched.add(Source::Probe, life.prober.as_ref().and_then(Prober::output), PollFlags::POLLIN);
+        }
+        watched.add(Source::Log, self.output.log.waits_for(), PollFlags::POLLOUT);
+        watched.add(Source::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
+        watched.add(Source::Ports, self.ports.end(), PollFlags::POLLIN);
+        watched.add(Source::Door, self.ports.client(), PollFlags::POLLIN);
+        watched.add(Source::Lease, self.lease.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
+        let input_is_full = life.is_some_and(|life| life.ends.input_is_full());
+        for (index, client) in self.clients.iter().enumerate() {
+            let mut flags = PollFlags::empty();
+            if !(client.wants_stdin() && input_is_full) {
+                flags |= PollFlags::POLLIN;
+            }
+            if client.has_output() {
+                flags |= PollFlags::POLLOUT;
+            }
+            watched.add(Source::Client(index), Some(client.as_fd()), flags);
+        }
+        let timeout = match self.deadline() {
+            None => PollTimeout::NONE,
+            Some(deadline) => {
+                let left = deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
+                PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
+            }
+        };
+        if trims {
+            // Last: whatever is executed after it is in memory again.
+            kernel::trim_memory();
+        }
+        watched.poll(timeout)
+    }
+
+    /// When something is due although nothing happens.
+    fn deadline(&self) -> Option<Instant> {
+        let of_phase = match &self.phase {
+            Phase::Running(life) => {
+                let probing = life.prober.as_ref().filter(|_| self.state.status == Status::Running);
+                [life.kill_at, probing.and_then(Prober::deadline)]
+            }
+            Phase::Between(next) => [Some(*next), None],
+            Phase::Beginning | Phase::Over => [None, None],
+        };
+        let of_helpers = [self.dns.as_ref().and_then(Server::deadline), self.ports.deadline(), self.trim_at];
+        of_phase.into_iter().chain(of_helpers).flatten().min()
+    }
+
+    fn handle(&mut self, source: Source, events: PollFlags) {
+        match source {
+            Source::Signals => self.on_signals(),
+            Source::Listener => self.clients.admit(),
+            Source::Output(stream) => {
+                if let Some(life) = self.phase.life_mut() {
+                    self.output.pass(stream, &mut life.ends, &mut self.clients);
+                }
+            }
+            Source::Log => self.output.log.flush(),
+            Source::Input => _ = self.phase.life_mut().map(|life| life.ends.flush()),
+            Source::Probe => _ = self.phase.life_mut().and_then(|life| life.prober.as_mut()).map(Prober::read),
+            Source::Dns => _ = self.dns.as_mut().map(|dns| dns.run(Instant::now())),
+            Source::Ports => self.ports.on_end(&self.place),
+            Source::Door => self.ports.start(&self.place),
+            Source::Lease => self.on_lease_over(),
+            Source::Client(index) => {
+                if events.contains(PollFlags::POLLOUT) {
+                    self.clients.at(index).flush();
+                }
+                if events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
+                    self.on_client(index);
+                }
+            }
+        }
+    }
+
+    /// Does what is due; true when the last life is over.
+    fn on_time(&mut self) -> bool {
+        let now = Instant::now();
+        if let Some(life) = self.phase.life_mut()
+            && life.kill_at.is_some_and(|at| now >= at)
+        {
+            life.kill_at = None;
+            self.signal(libc::SIGKILL);
+        }
+        if let Some(dns) = self.dns.as_mut()
+            && dns.deadline().is_some_and(|at| now >= at)
+        {
+            dns.run(now);
+        }
+        self.ports.listen_again(&self.place, now);
+        if self.state.status == Status::Running {
+            self.probe(now);
+        }
+        match self.phase {
+            Phase::Running(_) => false,
+            Phase::Between(_) if self.is_ending() => true,
+            Phase::Between(next) => now >= next && !self.begin_again(),
+            Phase::Beginning | Phase::Over => true,
+        }
+    }
+
+    /// Begins a probe that is due, and ends one that takes too long.
+    fn probe(&mut self, now: Instant) {
+        let Some(life) = self.phase.life_mut() else { return };
+        let Some(prober) = &mut life.prober else { return };
+        prober.expire(now);
+        if !prober.is_due(now) {
+            return;
+        }
+        // Read anew each time: it is large, and rarely needed.
+        let Ok(launch) = Launch::load(&self.place.paths) else { return };
+        let result = prober.begin(&launch.container, life.init);
+        self.trim_at = Some(now);
+        if let Some(result) = result {
+            self.on_probe(result);
+        }
+    }
+
+    /// A probe has ended.
+    pub(super) fn on_probe(&mut self, result: HealthResult) {
+        let (Some(life), Some(health)) = (self.phase.life_mut(), self.state.health.as_mut()) else { return };
+        let Some(prober) = &mut life.prober else { return };
+        let uptime = life.began.elapsed();
+        let changed = health.record(&prober.check, result, uptime).then_some(health.status);
+        prober.next = Instant::now() + health.next_probe(&prober.check, uptime);
+        let written = files::store_for_now(&self.place.paths.health(), health);
+        self.told(written);
+        if let Some(status) = changed {
+            self.save_soon();
+            self.tell(&format!("health_status: {}", status.as_str()), &[]);
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The beginning of each of a container's lives: made by the kernel's side, program started, on record.
+
+use std::io::ErrorKind;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
+use skep_net::dns::{Config, Server, Upstream};
+
+use super::Shim;
+use super::prober::Prober;
+use super::run_state::{Life, Phase};
+use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
+use crate::files::{self, Durability};
+use crate::kernel::cgroup::Paths as Cgroup;
+use crate::kernel::process::ProcessId;
+use crate::kernel::{self, process};
+use crate::launch::{DnsSettings, Launch};
+use crate::lifecycle::create::provide_sources;
+use crate::records::config::{ContainerRecord, NetworkMode};
+use crate::records::state::{Health, Status};
+use crate::streams::stdio::StreamEnds;
+
+/// A shim keeps for so long what the start has brought into memory: the end of a short life needs much of it again.
+const SHORT_LIFE: Duration = Duration::from_millis(200);
+
+/// What a container's name server answers from.
+pub(super) fn names(settings: &DnsSettings) -> Config {
+    let upstream = if settings.host_servers {
+        Upstream::ResolvConf("/etc/resolv.conf".into())
+    } else if settings.servers.is_empty() {
+        Upstream::None
+    } else {
+        Upstream::Servers(settings.servers.clone())
+    };
+    Config { record_files: settings.record_files.clone(), links: settings.links.clone(), upstream }
+}
+
+/// The container's name server, which answers from this process; without it, the container still runs.
+pub(super) fn name_server(settings: &DnsSettings, (udp, tcp): (OwnedFd, OwnedFd)) -> Option<Server> {
+    Server::new(names(settings), udp.into(), tcp.into())
+        .inspect_err(|error| tracing::warn!(%error, "no name server for the container"))
+        .ok()
+}
+
+/// The processes whose namespaces are joined have to be there: their numbers may be others' by now.
+fn require_joined(launch: &Launch) -> Result<()> {
+    match launch.joined.iter().all(|process| process.is_alive()) {
+        true => Ok(()),
+        false => Err(Error::InvalidConfig("cannot join a namespace of a non running container".to_owned())),
+    }
+}
+
+impl Shim {
+    /// Makes the container and runs its program. Returns what the user should know.
+    ///
+    /// # Errors
+    /// The container cannot be made, or its program not be run. Nothing of this life is left then, but what
+    /// `tear_down` removes.
+    pub(super) fn begin(&mut self, mut launch: Launch) -> Result<Vec<String>> {
+        require_joined(&launch)?;
+        self.output.log.begin()?;
+        launch.container.contents = self.files.read().map_err(Error::system("read what files in memory hold"))?;
+        let (mut ends, stdio) =
+            StreamEnds::new(launch.container.process.terminal, launch.stdin_open).map_err(Error::system("pipe2"))?;
+        let mut created = kernel::create(&launch.container, &self.place.paths.bundle(), stdio)?;
+        if let Some(master) = created.pty_master.take() {
+            ends.set_terminal(master, launch.stdin_open).map_err(Error::system("open the terminal"))?;
+        }
+        // Once more: what it has joined by number by now is what was meant.
+        let started = require_joined(&launch).and_then(|()| Ok(kernel::start(&mut created)?));
+        if let Err(error) = started {
+            kill(Pid::from_raw(created.init_pid), Signal::SIGKILL).ok();
+            waitpid(Pid::from_raw(created.init_pid), None).ok();
+            return Err(error);
+        }
+        let init = ProcessId { pid: created.init_pid, start_time: created.init_start_time };
+        self.phase = Phase::Running(Box::new(Life {
+            init,
+            began: Instant::now(),
+            ends,
+            memory_files: created.memory_files.take(),
+            prober: self.rules.health_check.clone().map(|check| {
+                let first = Health::starting().next_probe(&check, Duration::ZERO);
+                Prober::new(check, first)
+            }),
+            oom_kills: Cgroup::find(&self.rules.cgroup).map_or(0, |cgroup| cgroup.oom_kills()),
+            kill_at: None,
+        }));
+        self.state.status = Status::Running;
+        self.state.init = Some(init);
+        self.state.started_at = Some(process::now());
+        self.state.exit_code = 0;
+        self.state.oom_killed = false;
+        self.state.error = String::new();
+        self.state.health = self.rules.health_check.as_ref().map(|_| Health::starting());
+        // Of the life before.
+        files::remove_replaced(&self.place.paths.health())?;
+        self.store(Durability::Durable)?;
+        self.tell("start", &[]);
+        self.trim_at = Some(Instant::now() + SHORT_LIFE);
+        Ok(created.warnings)
+    }
+
+    /// Begins the next life, or puts it off; false when there is none.
+    pub(super) fn begin_again(&mut self) -> bool {
+        let again = Launch::load(&self.place.paths).and_then(|launch| {
+            let record: Option<ContainerRecord> = files::load(&self.place.paths.record())?;
+            if let Some(path) = super::own_network(&launch)
+                && let Err(error) = super::namespaces::renew(path, &self.place.mounts)
+            {
+                if error.kind() == ErrorKind::NotFound
+                    && let Some(NetworkMode::Container(other)) = record.as_ref().map(|record| &record.config.network)
+                    && self.place.roots.container(other).record().exists()
+                {
+                    self.wait_for_network_of(other);
+                    return Ok(());
+                }
+                return Err(Error::file("join the network at", path)(error));
+            }
+            kernel::delete(&launch.container)?;
+            record.iter().try_for_each(|record| provide_sources(&self.place.roots, &record.mounts))?;
+            self.state.restart_count += 1;
+            self.begin(launch).map(drop)
+        });
+        match again {
+            Ok(()) => true,
+            Err(error) => {
+                self.not_begun(&error);
+                self.state.status = Status::Exited;
+                self.save();
+                false
+            }
+        }
+    }
+
+    /// The other container may be started again. That it is waited for counts as no restart.
+    fn wait_for_network_of(&mut self, other: &str) {
+        self.phase = Phase::Between(Instant::now() + self.backoff.next(Duration::ZERO));
+        if self.state.error.is_empty() {
+            self.state.error = format!("cannot join network namespace of a non running container: {other}");
+            self.save_soon();
+        }
+    }
+
+    /// Puts on record, in docker's words, why a life did not begin.
+    pub(super) fn not_begun(&mut self, error: &Error) -> (String, i32) {
+        let (message, exit_code) = match error {
+            Error::Kernel(source) => {
+                let message = DisplayChain(error).to_string();
+                let runtime =
+                    "failed to create task for container: failed to create shim task: OCI runtime create failed";
+                (format!("{runtime}: {message}"), source.exit_code())
+            }
+            other => (DisplayChain(other).to_string(), other.exit_code()),
+        };
+        self.state.error.clone_from(&message);
+        self.state.exit_code = exit_code;
+        (message, exit_code)
+    }
+}

@@ -1,0 +1,185 @@
+//! Clients that come before the program: docker's attaches to a container and waits for its end, and only then starts it.
+//!
+//! ```text
+//! RUN_ROOT/ahead/NAME.sock    where a client listens
+//! RUN_ROOT/ahead/ID.NAME      for which container, and what it wants of its program: a `Request` as JSON
+//! ```
+//!
+//! Whoever starts the container, its shim calls them all before the program runs: they miss nothing. Where the container is
+//! removed, or cannot be started, they are called and turned away. A client that was killed leaves two files until then.
+//!
+//! Invariant: **who comes holds the container's lock, and so does who calls**, unless it is the container's shim, for whose
+//! end one who comes waits.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::net::{UnixListener, UnixStream};
+
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
+use skep_common::names::{random_id, short_id};
+
+use crate::error::{Error, Result};
+use crate::files;
+use crate::kernel::process::ProcessId;
+use crate::records::config::ContainerRecord;
+use crate::records::roots::Roots;
+use crate::runtime::Runtime;
+use crate::streams::attach::Attach;
+use crate::streams::control::{self, Request, kind};
+use crate::streams::session::Session;
+
+/// A connection to a container's own program, which may have to be started first.
+#[derive(Debug)]
+pub enum Ahead {
+    /// It runs.
+    Running(Session),
+    /// It does not yet.
+    Awaited(Awaited),
+}
+
+/// A client that waits for a container to be started. Dropped, it waits no more.
+#[derive(Debug)]
+pub struct Awaited {
+    runtime: Box<Runtime>,
+    id: String,
+    name: String,
+    listener: UnixListener,
+    terminal: bool,
+    takes_input: bool,
+}
+
+impl Runtime {
+    /// As [`Runtime::attach`]; of a container that does not run, the streams of its next life, from their first byte on.
+    ///
+    /// # Errors
+    /// [`Error::NoSuchContainer`], [`Error::Paused`], [`Error::Restarting`].
+    pub fn attach_ahead(&self, name_or_id: &str, attach: Attach) -> Result<Ahead> {
+        let (record, state) = self.record(name_or_id)?;
+        let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
+        if !state.status.is_active()
+            && let Some(awaited) = self.await_life(&record, &attach.request())?
+        {
+            return Ok(Ahead::Awaited(awaited));
+        }
+        self.attach(&record.id, attach).map(Ahead::Running)
+    }
+
+    /// The end of a container's present life, or of the next one where it does not run: nothing else comes of the session.
+    ///
+    /// # Errors
+    /// [`Error::NoSuchContainer`]; [`Error::NotRunning`] for one that ends right now.
+    pub fn end_ahead(&self, name_or_id: &str) -> Result<Ahead> {
+        let (record, state) = self.record(name_or_id)?;
+        let request = Request::Wait { next: true };
+        if !state.status.is_active()
+            && let Some(awaited) = self.await_life(&record, &request)?
+        {
+            return Ok(Ahead::Awaited(awaited));
+        }
+        let socket = self.request(&record.id, &request)?;
+        Session::of_container(self.clone(), record.id, state.shim, socket).map(Ahead::Running)
+    }
+
+    /// `None` where the container runs by now.
+    fn await_life(&self, record: &ContainerRecord, request: &Request) -> Result<Option<Awaited>> {
+        let id = &record.id;
+        self.change_healed(id, || {
+            let missing = || Error::NoSuchContainer(id.clone());
+            match self.settle(id)?.ok_or_else(missing)?.status.is_active() {
+                true => Ok(None),
+                false => Awaited::new(self.clone(), record, request).map(Some),
+            }
+        })
+    }
+}
+
+impl Awaited {
+    fn new(runtime: Runtime, record: &ContainerRecord, request: &Request) -> Result<Self> {
+        let directory = runtime.roots().ahead();
+        files::make_directory(&directory)?;
+        let name = short_id(&random_id()).to_owned();
+        let listener = files::open_socket(&directory, &format!("{name}.sock"), UnixListener::bind);
+        let awaited = Self {
+            runtime: Box::new(runtime),
+            id: record.id.clone(),
+            name,
+            listener: listener.map_err(Error::file("listen in", &directory))?,
+            terminal: record.config.tty,
+            takes_input: matches!(request, Request::Attach { stdin: true, .. }),
+        };
+        awaited.listener.set_nonblocking(true).map_err(Error::file("listen in", &directory))?;
+        files::store_for_now(&directory.join(format!("{}.{}", awaited.id, awaited.name)), request)?;
+        Ok(awaited)
+    }
+
+    /// The session, once the container is started; `None` before.
+    ///
+    /// # Errors
+    /// The connection cannot be taken.
+    pub fn accept(&self) -> Result<Option<Session>> {
+        match self.listener.accept() {
+            Ok((socket, _)) => self.session(socket).map(Some),
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
+            Err(error) => Err(Error::system("accept")(error)),
+        }
+    }
+
+    /// Where the container's shim will call, for whoever waits for more than this.
+    ///
+    /// # Errors
+    /// There are too many open files.
+    pub fn listener(&self) -> Result<UnixListener> {
+        self.listener.try_clone().map_err(Error::system("dup"))
+    }
+
+    /// The session with who has called there. Of a container that will not be started, its first word is [`Error::Refused`].
+    ///
+    /// # Errors
+    /// The connection is broken.
+    pub fn session(&self, socket: UnixStream) -> Result<Session> {
+        let caller = getsockopt(&socket, PeerCredentials).ok().map(|peer| peer.pid());
+        let shim = caller.and_then(|pid| Some(ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid)? }));
+        let session = Session::of_container(Runtime::clone(&self.runtime), self.id.clone(), shim, socket)?;
+        Ok(session.with(self.terminal, self.takes_input, Vec::new()))
+    }
+}
+
+impl Drop for Awaited {
+    fn drop(&mut self) {
+        forget(self.runtime.roots(), &self.id, &self.name);
+    }
+}
+
+/// Calls those who wait for a container, each of them once.
+pub(crate) fn call(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
+    let directory = roots.ahead();
+    // Nobody has ever waited where there is none.
+    let Ok(entries) = fs::read_dir(&directory) else { return Vec::new() };
+    let mut called = Vec::new();
+    for entry in entries.flatten() {
+        let file = entry.file_name();
+        let name = file.to_str().and_then(|name| name.strip_prefix(id)?.strip_prefix('.'));
+        let Some(name) = name else { continue };
+        let request: Option<Request> = files::load(&entry.path()).ok().flatten();
+        // Nobody is there of a client that was killed.
+        let socket = files::open_socket(&directory, &format!("{name}.sock"), UnixStream::connect).ok();
+        forget(roots, id, name);
+        called.extend(socket.zip(request));
+    }
+    called
+}
+
+/// Tells those who wait for a container that there will be nothing to wait for.
+pub(crate) fn turn_away(roots: &Roots, id: &str) {
+    for (mut socket, _) in call(roots, id) {
+        let refusal = control::frame(kind::REFUSED, b"the container was not started");
+        std::io::Write::write_all(&mut socket, &refusal).ok();
+    }
+}
+
+fn forget(roots: &Roots, id: &str, name: &str) {
+    for file in [format!("{id}.{name}"), format!("{name}.sock")] {
+        files::remove_file(&roots.ahead().join(file)).ok();
+    }
+}

@@ -1,0 +1,158 @@
+//! Tests of the manual: the tutorial's commands work, the command reference is current, and every link has a target.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use skep_tests::{Lab, program, skep, wait_until};
+
+const TOKEN_PLACEHOLDER: &str = "SWMTKN-1-…";
+
+fn repository() -> PathBuf {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).canonicalize().unwrap()
+}
+
+/// A command of the tutorial, and the lines that it is shown to print. In those, `…` matches any text.
+struct Step {
+    node: usize,
+    script: String,
+    expected: Vec<String>,
+}
+
+fn tutorial_steps(page: &str) -> Vec<Step> {
+    let mut steps: Vec<Step> = Vec::new();
+    for block in page.split("```console\n").skip(1) {
+        let mut lines = block.split("```").next().unwrap().lines();
+        while let Some(line) = lines.next() {
+            let Some((node, command)) = line.strip_prefix("node").and_then(|rest| rest.split_once("# ")) else {
+                steps.last_mut().unwrap().expected.push(line.to_owned());
+                continue;
+            };
+            let mut script = format!("{command}\n");
+            if command.ends_with("<<'END'") {
+                script.extend(lines.by_ref().take_while(|line| *line != "END").map(|line| format!("{line}\n")));
+                script.push_str("END\n");
+            }
+            steps.push(Step { node: node.parse().unwrap(), script, expected: Vec::new() });
+        }
+    }
+    steps
+}
+
+fn matches_line(pattern: &str, line: &str) -> bool {
+    match pattern.split_once('…') {
+        None => pattern == line,
+        Some((start, rest)) => line.strip_prefix(start).is_some_and(|line| {
+            (0..=line.len()).filter_map(|offset| line.get(offset..)).any(|tail| matches_line(rest, tail))
+        }),
+    }
+}
+
+#[test]
+fn the_tutorial_page_works_as_written() {
+    let lab = Lab::new(3).unwrap();
+    let directory = lab.directory().join("tutorial");
+    fs::create_dir(&directory).unwrap();
+    std::os::unix::fs::symlink(skep::binary().unwrap(), directory.join("skep")).unwrap();
+    let mut page = fs::read_to_string(repository().join("docs/tutorial.md")).unwrap();
+    for (index, node) in lab.nodes.iter().enumerate() {
+        page = page.replace(&format!("10.0.0.1{}", index + 1), &node.address.to_string());
+    }
+    let steps = tutorial_steps(&page);
+    assert!(steps.len() > 20, "the page has only {} commands", steps.len());
+    let mut token = String::new();
+    for step in steps {
+        // The node's command line ends with the binary, which the shell replaces.
+        let template = lab.node(step.node).command(&[]);
+        let mut shell = Command::new(template.get_program());
+        shell.args(template.get_args().take(template.get_args().len() - 1));
+        shell.args(["/bin/sh", "-ec", &step.script.replace(TOKEN_PLACEHOLDER, &token)]).current_dir(&directory);
+        shell.env_clear().envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        shell.env("PATH", format!("{}:/usr/bin:/bin", directory.display()));
+        if step.expected.is_empty() {
+            program::run(&mut shell).unwrap().ok();
+            continue;
+        }
+        // A reader looks again if a result is not there yet.
+        let output = wait_until(Duration::from_secs(60), &step.script, || {
+            let finished = program::run(&mut shell).unwrap();
+            let is_shown = |pattern: &String| finished.stdout.lines().any(|line| matches_line(pattern, line));
+            let is_complete = finished.code == 0 && step.expected.iter().all(is_shown);
+            if is_complete { Ok(finished.stdout) } else { Err(finished.to_string()) }
+        });
+        if step.expected == [TOKEN_PLACEHOLDER] {
+            token = output.trim().to_owned();
+        }
+    }
+}
+
+/// Appends a section for the command `path` and for each command below it.
+fn document_command(path: &[&str], page: &mut String, seen: &mut Vec<(String, String)>) {
+    let mut command = Command::new(skep::binary().unwrap());
+    let help = program::run(command.env_clear().args(path).arg("--help")).unwrap().ok();
+    let title = ["skep"].iter().chain(path).copied().collect::<Vec<_>>().join(" ");
+    let own = if path.is_empty() { &help } else { help.split("\nGlobal Options:").next().unwrap() }.trim_end();
+    let body = own.replace(&title, "");
+    page.push_str(&format!("\n## {title}\n\n"));
+    match seen.iter().find(|(_, other)| *other == body) {
+        Some((first, _)) => page.push_str(&format!("The same as [`{first}`](#{}).\n", anchor(first))),
+        None => page.push_str(&format!("```text\n{own}\n```\n")),
+    }
+    seen.push((title, body));
+    for name in crate::golden::commands(&help) {
+        document_command(&[path, &[name.as_str()]].concat(), page, seen);
+    }
+}
+
+#[test]
+fn the_command_reference_is_generated_from_the_help() {
+    let mut page =
+        "# Commands\n\nGenerated from `skep --help`. Every command also takes the global options.\n".to_owned();
+    document_command(&[], &mut page, &mut Vec::new());
+    let path = repository().join("docs/reference/cli.md");
+    if std::env::var("SKEP_GOLDEN").is_ok_and(|mode| mode == "write") {
+        fs::write(&path, &page).unwrap();
+    }
+    assert!(
+        fs::read_to_string(path).unwrap() == page,
+        "docs/reference/cli.md is stale: run this with SKEP_GOLDEN=write"
+    );
+}
+
+/// The fragment by which GitHub links to a heading.
+fn anchor(heading: &str) -> String {
+    let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+    kept.collect::<String>().to_lowercase().replace(' ', "-")
+}
+
+/// The manual's pages and the documents at the top level.
+pub(crate) fn pages() -> Vec<PathBuf> {
+    let directories = ["", "docs", "docs/design", "docs/reference"].map(|name| repository().join(name));
+    let files = directories.iter().flat_map(|directory| fs::read_dir(directory).unwrap());
+    files.map(|entry| entry.unwrap().path()).filter(|path| path.extension().is_some_and(|it| it == "md")).collect()
+}
+
+#[test]
+fn every_link_has_a_target_and_every_page_a_link() {
+    let mut linked = vec![repository().join("README.md")];
+    for page in pages() {
+        let text = fs::read_to_string(&page).unwrap();
+        let prose: String = text.split("```").step_by(2).collect();
+        let links = prose.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, fragment) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            let target = target.canonicalize().unwrap_or_else(|error| panic!("{}: {link}: {error}", page.display()));
+            if !fragment.is_empty() {
+                let text = fs::read_to_string(&target).unwrap();
+                let mut headings = text.lines().filter_map(|line| line.strip_prefix("##"));
+                let exists = headings.any(|heading| anchor(heading.trim_start_matches(['#', ' '])) == fragment);
+                assert!(exists, "{}: {link}: no such heading", page.display());
+            }
+            linked.extend((target != page).then_some(target));
+        }
+    }
+    let orphans: Vec<PathBuf> = pages().into_iter().filter(|page| !linked.contains(page)).collect();
+    assert_eq!(orphans, [] as [PathBuf; 0], "no page links to these");
+}
