@@ -1,4 +1,5 @@
-//! Compiles the protobuf files, with no protoc needed, and notes since which release the swarm's state has each of its parts.
+//! Compiles the protobuf files without protoc, and generates the table of the release that introduced each field of the
+//! swarm's state.
 #![allow(clippy::disallowed_methods, reason = "cargo tells a build in its environment where to write")]
 
 use std::collections::BTreeMap;
@@ -7,7 +8,8 @@ use std::fmt::Write;
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-/// The protocols of earlier releases, the first first. A release that adds to the state adds its predecessor's here.
+/// The protobuf definitions of earlier releases, oldest first. A release that adds to the state adds its predecessor's
+/// here.
 const EARLIER: [&str; 2] = ["tests/formats/first/wire", "tests/formats/second/wire"];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -30,14 +32,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     let earlier = EARLIER.into_iter().map(pool).collect::<Result<Vec<_>, _>>()?;
     let levels = std::path::Path::new(&std::env::var("OUT_DIR")?).join("levels.rs");
     std::fs::write(levels, levels_of(&pool("proto")?, &earlier)?)?;
-    // What secrets hold: shared rather than copied, and never shown (`src/api.rs` says how they are printed).
+    // Secret payloads are shared rather than copied, and never printed (see the `Debug` impls in `src/api.rs`).
     let secret = ["BlobVersion", "AssignedBlob", "CreateBlobRequest", "UpdateBlobRequest"]
         .map(|name| format!(".skep.v1.{name}"));
     let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret).skip_debug([".skep.v1.NetworkKey"]);
     let builder = secret.iter().fold(builder, |builder, name| builder.bytes(format!("{name}.data")));
-    // As large as they are, they are not copied.
+    // Layer data is large, so it is not copied.
     let builder = builder.bytes(".skep.v1.LayerPart.data");
-    // Each has kilobytes, which every other kind in their places would take, too: each of a network's endpoints, for one.
+    // Box these variants: each takes kilobytes, which would inflate every other variant, such as each of a network's
+    // endpoints.
     let large = ["Assignment.item.task", "Object.object.service", "Object.object.task"];
     let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
     builder.codec_path("crate::transport::Protobuf").compile_fds(descriptors)?;

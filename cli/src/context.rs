@@ -1,4 +1,4 @@
-//! What every command starts from: where this node is, and handles on it.
+//! The context shared by all commands: the node's directories, its engine, and the async runtimes.
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -37,7 +37,7 @@ impl Node {
         Ok(Self { engine: Engine::new(roots).with_load_balancer(load_balancer()), log_level })
     }
 
-    /// What makes this program, started again, one of the same node.
+    /// The global flags that make a child process of this binary use the same node.
     pub(crate) fn flags(&self) -> Vec<OsString> {
         let roots = self.engine.roots();
         let flags: [(&str, OsString); 4] = [
@@ -49,18 +49,18 @@ impl Node {
         flags.into_iter().flat_map(|(name, value)| [name.into(), value]).collect()
     }
 
-    /// Its use cases.
+    /// The node's engine.
     pub(crate) fn engine(&self) -> &Engine {
         &self.engine
     }
 
-    /// Its containers.
+    /// The node's container runtime.
     pub(crate) fn runtime(&self) -> Result<Runtime> {
         Ok(self.engine.runtime()?)
     }
 }
 
-/// `SKEP_LOAD_BALANCER`: `ipvs` or `nftables`, for whoever does not want what the kernel's abilities lead to.
+/// `SKEP_LOAD_BALANCER`: `ipvs` or `nftables`, overriding the choice made from the kernel's features.
 fn load_balancer() -> Option<Backend> {
     match std::env::var("SKEP_LOAD_BALANCER").as_deref() {
         Ok("ipvs") => Some(Backend::Ipvs),
@@ -69,12 +69,12 @@ fn load_balancer() -> Option<Backend> {
     }
 }
 
-/// This program's file, for whoever starts it again.
+/// The path of this binary, for running it again.
 pub(crate) fn own_program() -> Result<PathBuf> {
-    std::env::current_exe().context("cannot find this program's own file")
+    std::env::current_exe().context("cannot find the path of the skep binary")
 }
 
-/// How many sockets the caller has opened for this one, as of sd_listen_fds(3).
+/// The number of sockets passed by socket activation; see sd_listen_fds(3).
 pub(crate) fn listening() -> u32 {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
     match number("LISTEN_PID") {
@@ -83,19 +83,19 @@ pub(crate) fn listening() -> u32 {
     }
 }
 
-/// Runs something async to its end: pulls, and what is asked of the swarm's agent. What concerns this machine only is
-/// done without: threads that have to be started would be a good part of the start of a container.
+/// Runs a future to completion: pulls, and requests to the swarm agent. Local operations avoid it, because starting its
+/// threads would be a large part of a container's start time.
 pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     to_end(tokio::runtime::Builder::new_multi_thread().worker_threads(2), future)
 }
 
-/// As [`block_on`], for what does one thing after the other: no thread is started for its connections.
+/// Like [`block_on`], but single-threaded, for sequential work.
 pub(crate) fn block_on_here<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     to_end(&mut tokio::runtime::Builder::new_current_thread(), future)
 }
 
-/// Runs the agent to its end. What it has to compute or to wait for is done aside, on all processors; its async threads only pass
-/// messages on, and each one more of them is woken for every message to see whether it could help.
+/// Runs the agent to completion. CPU-bound and blocking work runs on separate threads, on all CPUs. The async workers
+/// only pass messages, and are few because each is woken for every message.
 pub(crate) fn serve<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     const THREADS_MAX: usize = 4;
     let threads = std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).clamp(1, THREADS_MAX));
@@ -106,7 +106,7 @@ fn to_end<T>(runtime: &mut tokio::runtime::Builder, future: impl Future<Output =
     install_crypto();
     let runtime = runtime.enable_all().build().context("cannot start the async runtime")?;
     let result = runtime.block_on(future);
-    // Blocking reads that nobody waits for any more must not hold up the end of the command.
+    // Abandoned blocking reads must not delay the command's exit.
     runtime.shutdown_background();
     result
 }
@@ -117,13 +117,13 @@ pub(crate) fn install_crypto() {
     rustls::crypto::ring::default_provider().install_default().ok();
 }
 
-/// How registries are asked, as this machine and the user's environment say.
+/// Registry options from the host's configuration and the user's environment.
 pub(crate) fn registry_options() -> Result<skep_image::PullOptions> {
     install_crypto();
     Ok(skep_image::PullOptions::for_environment(&environment())?)
 }
 
-/// What the user's environment says about registries. It is about him as the machine knows him, also where he is root.
+/// The user's environment for registry access. It uses the host UID, even in a user namespace where the user is root.
 pub(crate) fn environment() -> skep_image::Environment {
     let own = rustix::process::getuid().as_raw();
     skep_image::Environment::new(|name| std::env::var_os(name), IdMap::of_users().outside(own).unwrap_or(own))

@@ -1,5 +1,5 @@
-//! What a user has set for good, put where a command's flags say nothing: docker's `config.json`, whose credentials
-//! [`skep_image`] reads, and `DOCKER_DEFAULT_PLATFORM`.
+//! Applies the user's defaults to flags that were not given: from Docker's `config.json` (whose credentials
+//! [`skep_image`] reads) and `DOCKER_DEFAULT_PLATFORM`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +16,7 @@ use crate::parse::filter::{self, Filter};
 use crate::parse::options;
 
 const PLATFORM: &str = "DOCKER_DEFAULT_PLATFORM";
-/// The file's words for proxies, and the variables that programs go by.
+/// The proxy keys of `config.json`, and their environment variables.
 const PROXIES: [(&str, &str); 5] = [
     ("httpProxy", "HTTP_PROXY"),
     ("httpsProxy", "HTTPS_PROXY"),
@@ -28,25 +28,25 @@ const PROXIES: [(&str, &str); 5] = [
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Settings {
-    /// Where docker's clients work.
+    /// The Docker context in use.
     current_context: Option<String>,
     detach_keys: Option<String>,
-    /// By the daemon that a docker client would ask, or `default`.
+    /// Keyed by daemon address, or `default`.
     proxies: Option<BTreeMap<String, BTreeMap<String, String>>>,
-    /// What every `prune` goes by beside its flags.
+    /// Filters added to every `prune`.
     prune_filters: Option<Vec<String>>,
-    /// `psFormat` and its like.
+    /// `psFormat` and the other format settings.
     #[serde(flatten)]
     other: BTreeMap<String, Value>,
 }
 
-/// The context in which docker's clients work, if the file names one.
+/// The current Docker context, if the file names one.
 pub(crate) fn current_context() -> Option<String> {
-    // Who reads the rest says what is wrong with it.
+    // Parse errors are reported when the other settings are read.
     Settings::read().ok()?.current_context
 }
 
-/// Where the engine of one of docker's contexts listens, if it is there and says so.
+/// The engine address of a Docker context, if the context exists and has one.
 pub(crate) fn host_of_context(name: &str) -> Option<String> {
     let contexts = context::environment().docker_config_file()?.with_file_name("contexts").join("meta");
     let described = fs::read_dir(contexts).ok()?.flatten().find_map(|entry| {
@@ -56,14 +56,14 @@ pub(crate) fn host_of_context(name: &str) -> Option<String> {
     described.pointer("/Endpoints/docker/Host")?.as_str().map(str::to_owned)
 }
 
-/// Completes a command's flags.
+/// Fills in the defaults for a command's unset flags.
 ///
 /// # Errors
-/// A setting that the command needs makes no sense.
+/// A setting that the command needs is invalid.
 pub(crate) fn fill(command: &mut Command) -> Result<()> {
-    // As docker: nothing that has to be done fails for it.
+    // As in Docker, an invalid file does not fail the command.
     let settings = Settings::read().unwrap_or_else(|error| {
-        eprintln!("WARNING: docker's config.json is left out: {error}");
+        eprintln!("WARNING: ignoring Docker's config.json: {error}");
         Settings::default()
     });
     apply(command, &settings, std::env::var(PLATFORM).ok())
@@ -105,7 +105,8 @@ impl Settings {
         }
     }
 
-    /// What a flag says the other way round does not count. One that cannot be read may be all that protects something.
+    /// Skips a filter that a flag contradicts. An invalid filter is an error, as it may be all that protects something
+    /// from removal.
     fn add_prune_filters(&self, filters: &mut Vec<Filter>) -> Result<()> {
         for text in self.prune_filters.iter().flatten() {
             let own = filter::filter(text)
@@ -117,7 +118,7 @@ impl Settings {
         Ok(())
     }
 
-    /// In both spellings, as programs differ in which they know.
+    /// Adds the proxy variables in upper and lower case, as programs differ in which they read.
     fn add_proxies(&self, variables: &mut Vec<String>) {
         let Some(proxies) = self.proxies.as_ref().and_then(|proxies| proxies.get("default")) else { return };
         for (key, name) in PROXIES {
@@ -131,7 +132,7 @@ impl Settings {
     }
 }
 
-/// Where it is said how a command's list looks, unless only ids are wanted, and the file's word for it.
+/// A command's `--format` value and its key in `config.json`; `None` with `--quiet`.
 fn format(command: &mut Command) -> Option<(&mut Option<String>, &'static str)> {
     let (list, name) = match command {
         Command::Stats(args) | Command::Container(OfContainer::Stats(args)) => {
@@ -167,7 +168,7 @@ fn detach_keys(command: &mut Command) -> Option<&mut Option<Bytes>> {
     })
 }
 
-/// What a `prune` is narrowed to.
+/// The filters of a `prune` command.
 fn prune_filters(command: &mut Command) -> Option<&mut Vec<Filter>> {
     Some(match command {
         Command::Builder(build::Command::Prune(args)) => &mut args.filter,
@@ -181,7 +182,7 @@ fn prune_filters(command: &mut Command) -> Option<&mut Vec<Filter>> {
     })
 }
 
-/// What programs are given of an environment, in a container and in a build.
+/// The environment variables of `run` and `create`, or the build arguments of `build`.
 fn variables(command: &mut Command) -> Option<&mut Vec<String>> {
     Some(match command {
         Command::Run(args) | Command::Container(OfContainer::Run(args)) => &mut args.create.environment.env,

@@ -1,5 +1,5 @@
-//! Where docker's clients are told to work. Who types `docker` and gets skep may mean another machine by that: what was meant
-//! for it is refused here, and never done to this one.
+//! Checks `DOCKER_HOST` and the Docker context. When skep is installed as `docker`, these may select another host or
+//! engine: such a command is rejected, so that it never runs against this host.
 
 use std::fs;
 use std::io::{self, Write};
@@ -12,18 +12,18 @@ use crate::{context, defaults};
 
 const HOST: &str = "DOCKER_HOST";
 const CONTEXT: &str = "DOCKER_CONTEXT";
-/// The context of who has not chosen any.
+/// The name of Docker's default context.
 const HERE: &str = "default";
 const SOCKET: &str = "docker.sock";
-/// Where docker has its socket, and where skep has it unless it is told otherwise.
+/// The default socket directories of Docker and skep.
 const PLACES: [&str; 2] = ["/run", "/run/skep"];
-/// Below the run root: the other sockets at which this node's API has answered since the boot, a line each.
+/// A file in the run root that lists, one per line, the other sockets on which this node's API has listened since boot.
 const OTHERS: &str = "docker-sockets";
 
-/// Refuses a command of docker's that is meant for another machine, or for another engine.
+/// Rejects a Docker command that targets another host or engine.
 ///
 /// # Errors
-/// It is.
+/// The command targets another host or engine.
 pub(crate) fn refuse(command: &Command, run_root: &Path) -> Result<()> {
     if is_skeps_own(command) {
         return Ok(());
@@ -36,10 +36,10 @@ pub(crate) fn refuse(command: &Command, run_root: &Path) -> Result<()> {
     check(variable, &contexts, &sockets)
 }
 
-/// Has commands take a socket for this node's, wherever it is.
+/// Records a socket as this node's, so that a `DOCKER_HOST` pointing to it is accepted.
 ///
 /// # Errors
-/// That cannot be written down.
+/// The list of sockets cannot be written.
 pub(crate) fn own_socket(socket: &Path, run_root: &Path) -> io::Result<()> {
     let socket = std::path::absolute(socket)?;
     if socket == run_root.join(SOCKET) || other_sockets(run_root).contains(&socket) {
@@ -54,7 +54,7 @@ fn other_sockets(run_root: &Path) -> Vec<PathBuf> {
     fs::read_to_string(run_root.join(OTHERS)).unwrap_or_default().lines().map(PathBuf::from).collect()
 }
 
-/// Whether docker has no such command, or one that touches no machine.
+/// Whether the command is not one of Docker's, or does not use an engine.
 fn is_skeps_own(command: &Command) -> bool {
     match command {
         Command::Compose(args) => matches!(args.command, compose::Command::Config(_) | compose::Command::Version(_)),
@@ -74,18 +74,18 @@ fn is_skeps_own(command: &Command) -> bool {
     }
 }
 
-/// Has a program of ours work here that was started by one which does.
+/// Makes a child skep process use this host, like its parent.
 pub(crate) fn stay_here(program: &mut std::process::Command) {
     program.env_remove(HOST).env(CONTEXT, HERE);
 }
 
-/// What docker's files say of contexts.
+/// Lookups in Docker's context files.
 struct Contexts<'a> {
     current: &'a dyn Fn() -> Option<String>,
     host_of: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// As docker: the host counts before the context, and what the environment says before the file.
+/// As in Docker, the host takes precedence over the context, and the environment over the file.
 fn check(
     variable: impl Fn(&str) -> Option<String>,
     contexts: &Contexts<'_>,
@@ -95,8 +95,8 @@ fn check(
     if let Some(host) = set(HOST) {
         if !is_here(&host, &sockets()) {
             bail!(
-                "{HOST} is {host}, and skep works on the machine that it is typed on, with its own containers: unset {HOST} to \
-                 mean those, or type ssh HOST skep … for another machine"
+                "{HOST} is {host}, but skep manages only this host's own containers: unset {HOST} to use them, or \
+                 run ssh HOST skep … for another host"
             );
         }
         return Ok(());
@@ -108,8 +108,8 @@ fn check(
         chosen.filter(|(_, context)| !context.is_empty() && context != HERE && !is_own(context))
     {
         bail!(
-            "{name} is {context}, and skep works on the machine that it is typed on, with its own containers: set \
-             {CONTEXT}={HERE} to mean those, or type ssh HOST skep … for another machine"
+            "{name} is {context}, but skep manages only this host's own containers: set {CONTEXT}={HERE} to use \
+             them, or run ssh HOST skep … for another host"
         );
     }
     Ok(())
@@ -118,7 +118,7 @@ fn check(
 /// Whether an address is that of one of these sockets.
 fn is_here(address: &str, sockets: &[PathBuf]) -> bool {
     let Some(path) = address.strip_prefix("unix://") else { return false };
-    // They are one directory.
+    // `/var/run` is the same directory as `/run`.
     let plain = |path: &Path| match path.strip_prefix("/var/run") {
         Ok(rest) => Path::new("/run").join(rest),
         Err(_) => path.to_owned(),

@@ -1,13 +1,13 @@
-//! What is printed when a command fails, and with which exit code it ends.
+//! Error messages and exit codes of failed commands.
 
 use std::fmt;
 
 use skep_common::parallel;
 
-/// Containers that something is done to.
+/// How many containers are processed concurrently.
 const AT_ONCE: usize = 50;
 
-/// A failure whose words or exit code are not the usual ones.
+/// An error with a custom message or exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
     /// What to print, whole; nothing when empty (it was printed already).
@@ -31,7 +31,8 @@ pub(crate) fn of_run(command: &str, error: &anyhow::Error) -> anyhow::Error {
     }
     let cause = error.chain().find_map(of_runtime);
     let code = match cause {
-        // Of other containers, whose network or volumes were asked for: this one was not made, or not started.
+        // These concern another container whose network or volumes were requested: this one was not created or not
+        // started.
         Some(
             skep_runtime::Error::NoSuchContainer(_)
             | skep_runtime::Error::NotRunning(_)
@@ -45,7 +46,7 @@ pub(crate) fn of_run(command: &str, error: &anyhow::Error) -> anyhow::Error {
     Failure { message, code }.into()
 }
 
-/// Of what kind a use case's failure is.
+/// The kind of the engine error in the chain, if any.
 pub(crate) fn kind(error: &anyhow::Error) -> Option<skep_engine::ErrorKind> {
     error.chain().find_map(|cause| cause.downcast_ref::<skep_engine::Error>()).map(skep_engine::Error::kind)
 }
@@ -68,12 +69,12 @@ pub(crate) fn describe(error: &anyhow::Error) -> Failure {
     }
 }
 
-/// An error and its causes in one line; a cause that is part of what was said already is left out.
+/// An error and its causes on one line, omitting causes that the text already contains.
 pub(crate) fn chain(error: &anyhow::Error) -> String {
     skep_engine::error::chain_of(error.as_ref())
 }
 
-/// As [`each`], for what the swarm is asked to do; prints the names of what was done.
+/// Like [`each`], for async swarm operations. Prints each name that succeeded.
 pub(crate) async fn each_named(
     names: &[String],
     action: impl AsyncFn(&str) -> skep_engine::error::Result<()>,
@@ -91,7 +92,7 @@ pub(crate) async fn each_named(
     Ok(code)
 }
 
-/// Does something to each of several objects: prints what it returns, goes on after an error, fails at the end.
+/// Runs `action` on each name and prints its result. Continues after errors, and then returns exit code 1.
 pub(crate) fn each<'a, T: AsRef<str> + 'a>(
     names: impl IntoIterator<Item = &'a T>,
     mut action: impl FnMut(&str) -> anyhow::Result<String>,
@@ -103,7 +104,7 @@ pub(crate) fn each<'a, T: AsRef<str> + 'a>(
     Ok(code)
 }
 
-/// As [`each`], with as many of them at once as docker's client: one that takes its time to stop holds up no other.
+/// Like [`each`], with the same concurrency as the Docker CLI, so that a slow container does not delay the others.
 pub(crate) fn each_at_once(
     names: &[String],
     action: &(dyn Fn(&str) -> anyhow::Result<String> + Sync),
@@ -122,7 +123,7 @@ pub(crate) fn each_at_once(
     outcome
 }
 
-/// Prints what was done, or why it was not; the exit code that goes with it.
+/// Prints a result or its error, and returns the exit code.
 fn tell(done: anyhow::Result<String>) -> anyhow::Result<i32> {
     match done {
         Ok(said) if said.is_empty() => Ok(0),

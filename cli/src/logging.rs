@@ -1,4 +1,4 @@
-//! Where the libraries' log goes: the standard error, or the agent's file; and their traces, if somebody takes them.
+//! Sets up logging to stderr or the agent's log file, and trace export if it is configured.
 
 mod queue;
 
@@ -31,7 +31,7 @@ pub(crate) fn start(level: &str) -> Result<()> {
     start_with(level, BoxMakeWriter::new(std::io::stderr), None)
 }
 
-/// Starts an agent's log, to `file` or to the standard error, for which nobody waits until the result is dropped.
+/// Starts an agent's non-blocking log, to `file` or stderr. Dropping the result flushes it.
 pub(crate) fn start_aside(level: &str, file: Option<&Path>, traces: Option<Traces>) -> Result<LastLines> {
     let queue = match file {
         Some(path) => {
@@ -52,7 +52,7 @@ fn start_with(level: &str, writer: BoxMakeWriter, traces: Option<Traces>) -> Res
         Err(_) => EnvFilter::try_new(format!("{level},h2=warn,hyper=warn,tower=warn,rustls=warn,openraft=off"))
             .with_context(|| format!("unable to parse logging level: {level}"))?,
     };
-    // That a line could not be written would be printed, which ends a program whose stderr is on the same full disk.
+    // A failed log write would be reported on stderr, which aborts the process if stderr is on the same full disk.
     let Some(traces) = traces else {
         let log = tracing_subscriber::fmt().log_internal_errors(false);
         log.with_env_filter(filter).with_ansi(false).with_writer(writer).init();

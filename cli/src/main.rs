@@ -1,6 +1,6 @@
 //! `skep`: the command line, and the place where the crates are plugged together.
 //!
-//! The only crate that prints. Every command's logic is in the libraries; here are flags, words and tables.
+//! The only crate that prints. Command logic is in the libraries; this crate has the flags, messages and tables.
 //!
 //! Invariant: only the panic hook comes before [`skep_runtime::dispatch`], which turns this process into a shim or another helper
 //! while it is single-threaded; and commands that touch this machine only never start an async runtime.

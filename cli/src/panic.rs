@@ -1,7 +1,7 @@
 //! The panic hook: prints the message and a backtrace, then aborts.
 //!
-//! Nobody sets `RUST_BACKTRACE` for an agent or a shim before it crashes, so the backtrace is printed regardless. It has function
-//! names and lines where the symbol file of the release is installed, and addresses for `addr2line` otherwise.
+//! `RUST_BACKTRACE` is not normally set for an agent or a shim before it crashes, so the backtrace is always printed.
+//! It has function names and lines if the release's symbol file is installed, and addresses for `addr2line` otherwise.
 
 use std::backtrace::Backtrace;
 use std::io::{self, Write};

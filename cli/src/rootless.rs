@@ -1,4 +1,5 @@
-//! An ordinary user's containers: where they are kept, and the way to where he is root.
+//! Rootless mode: chooses an unprivileged user's state directories, and enters the user namespace in which that user is
+//! root.
 
 use std::ffi::OsString;
 use std::fs::DirBuilder;
@@ -14,16 +15,16 @@ use crate::args::container::Command as OfContainer;
 use crate::args::{Command, Global, compose, stack, system};
 use crate::failure;
 
-/// What a command takes of somebody who is not root.
+/// What a command requires when run by an unprivileged user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     /// Nothing.
     Nothing,
-    /// A place where his things are.
+    /// Per-user state directories.
     Place,
-    /// Containers of his own.
+    /// The user's own namespaces and containers.
     Containers,
-    /// That he is root after all.
+    /// Real root.
     Root,
 }
 
@@ -34,7 +35,7 @@ impl Need {
             | Command::Completion(_)
             | Command::Man(_)
             | Command::Logout(_)
-            // They ask for root themselves, which `--destdir` does not need.
+            // These check for root themselves, since `--destdir` does not need it.
             | Command::System(system::Command::Install(_) | system::Command::Uninstall(_))
             | Command::Stack(stack::Command::Config(_)) => Self::Nothing,
             Command::Compose(args) if matches!(args.command, compose::Command::Config(_)) => Self::Nothing,
@@ -52,7 +53,8 @@ impl Need {
     }
 }
 
-/// Where somebody who is not root keeps his things, unless he says otherwise: root's places are closed to him.
+/// For an unprivileged user, replaces the default `--root` and `--run-root`, which only root can access, with per-user
+/// directories.
 pub(crate) fn settle(command: &Command, global: &mut Global) -> Result<()> {
     if geteuid().is_root() || matches!(Need::of(command), Need::Nothing | Need::Root) {
         return Ok(());
@@ -71,15 +73,13 @@ pub(crate) fn settle(command: &Command, global: &mut Global) -> Result<()> {
     Ok(())
 }
 
-/// Makes somebody who is not root that in namespaces of his own, if the command takes it. The process has one thread, and keeps
-/// the result until its end.
+/// Enters an unprivileged user's namespaces as root, if the command needs them. The process must be single-threaded,
+/// and must keep the result until it exits.
 pub(crate) fn enter(command: &Command, roots: &Roots) -> Result<Option<Presence>> {
     match Need::of(command) {
         _ if geteuid().is_root() => return Ok(None),
         Need::Nothing | Need::Place => return Ok(None),
-        Need::Root => bail!(
-            "permission denied: a swarm takes root, and an ordinary user has containers on one machine (try: sudo skep …)"
-        ),
+        Need::Root => bail!("permission denied: swarm commands require root (try: sudo skep …)"),
         Need::Containers => {}
     }
     let login = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
@@ -91,7 +91,7 @@ pub(crate) fn enter(command: &Command, roots: &Roots) -> Result<Option<Presence>
     Ok(Some(presence))
 }
 
-/// What keeps a command from its containers is told as it tells its own failures.
+/// Reports a failure to enter the namespaces with the command's own message format and exit code.
 fn of_command(command: &Command, error: anyhow::Error) -> anyhow::Error {
     match command {
         Command::Run(_) | Command::Container(OfContainer::Run(_)) => failure::of_run("run", &error),
@@ -100,7 +100,7 @@ fn of_command(command: &Command, error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-/// Whether a directory belongs to somebody else, as that of a session does after `su`.
+/// Whether another user owns a directory, as with a session's directory after `su`.
 fn is_anothers(directory: &Path) -> bool {
     std::fs::metadata(directory).is_ok_and(|found| found.uid() != getuid().as_raw())
 }
@@ -112,10 +112,10 @@ fn variable(read: &dyn Fn(&str) -> Option<OsString>, name: &str) -> Option<PathB
 
 fn data_directory(read: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf> {
     let data = variable(&read, "XDG_DATA_HOME").or_else(|| Some(variable(&read, "HOME")?.join(".local/share")));
-    Ok(data.context("HOME is not set: set it, or say with --root where containers are to be kept")?.join("skep"))
+    Ok(data.context("HOME is not set: set it, or choose a data directory with --root")?.join("skep"))
 }
 
-/// For who has no session: as systemd has it, or else in a directory that nobody else can have made.
+/// The run root for a user without a session: in systemd's directory, or else in a private one under /tmp.
 fn runtime_directory() -> Result<PathBuf> {
     let uid = getuid().as_raw();
     let is_own = |path: &Path| {
@@ -127,10 +127,13 @@ fn runtime_directory() -> Result<PathBuf> {
         return Ok(usual.join("skep"));
     }
     let own = PathBuf::from(format!("/tmp/skep-{uid}"));
-    // Also where it is there already: then it is looked at.
+    // It may already exist; its owner and mode are checked next.
     DirBuilder::new().mode(0o700).create(&own).ok();
     if !is_own(&own) {
-        bail!("{} is not yours alone: set XDG_RUNTIME_DIR, or say with --run-root what to use", own.display());
+        bail!(
+            "{} is not a private directory owned by you: set XDG_RUNTIME_DIR, or choose another with --run-root",
+            own.display()
+        );
     }
     Ok(own.join("run"))
 }

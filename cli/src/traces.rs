@@ -1,9 +1,10 @@
-//! The agent's traces by OTLP, for whom the environment names, in OpenTelemetry's own variables.
+//! Exports the agent's traces over OTLP, configured by the standard OpenTelemetry environment variables.
 //!
-//! Sent is each span with the target [`TRACED`] when it ends, with what is said of those around it. Everything that is done for a
-//! task is one trace, by whatever node and agent: its number is made of the task's.
+//! Each span with the target [`TRACED`] is exported when it ends, with the fields of its enclosing spans. All work for
+//! a task forms one trace, across nodes and agents: the trace ID is derived from the task ID.
 //!
-//! Nobody waits for them: what cannot be sent for a while is lost, and so are the last seconds of an agent that ends.
+//! Export never blocks the agent: spans that cannot be sent for a while are lost, as are the last seconds before an
+//! agent exits.
 
 use std::env;
 use std::fmt;
@@ -32,23 +33,23 @@ use crate::context;
 
 /// What traces are sent as.
 const PROTOCOL: &str = "http/protobuf";
-/// The field that says whose work it is.
+/// The span field with the task ID.
 const TASK: &str = "task.id";
-/// The field that says why it failed.
+/// The span field with the error.
 const ERROR: &str = "error";
 
-/// Sends what is traced.
+/// The tracing layer that exports spans.
 pub(crate) struct Traces(BatchSpanProcessor);
 
-/// A variable's value; an empty one says nothing.
+/// The first of these environment variables that is set and not empty.
 fn said(names: &[&str]) -> Option<String> {
     names.iter().find_map(|name| env::var(name).ok().filter(|value| !value.is_empty()))
 }
 
-/// Whoever is to be told of traces; `None` if nobody is named.
+/// The exporter that the environment configures; `None` if it names no endpoint or disables export.
 ///
 /// # Errors
-/// The environment asks for what cannot be.
+/// The configuration is invalid or unsupported.
 pub(crate) fn wanted() -> Result<Option<Traces>> {
     let is_off = said(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.eq_ignore_ascii_case("true"))
         || said(&["OTEL_TRACES_EXPORTER"]).is_some_and(|value| value == "none");
@@ -58,19 +59,19 @@ pub(crate) fn wanted() -> Result<Option<Traces>> {
     let protocol = said(&["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
     if let Some(protocol) = protocol.filter(|protocol| protocol != PROTOCOL) {
         bail!(
-            "traces cannot be sent by {protocol:?}, which OTEL_EXPORTER_OTLP_PROTOCOL asks for: make it {PROTOCOL}, and name the \
-             collector's port for that, which is usually 4318"
+            "traces cannot be sent by {protocol:?}: set OTEL_EXPORTER_OTLP_PROTOCOL to {PROTOCOL}, and use the \
+             collector's port for it (usually 4318)"
         );
     }
     context::install_crypto();
     let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(client()?).build();
-    let exporter = exporter.context("traces cannot be sent as the environment says")?;
+    let exporter = exporter.context("cannot set up trace export from the OTEL_* environment variables")?;
     let mut processor = BatchSpanProcessor::builder(Exporter { exporter, is_away: AtomicBool::new(false) }).build();
     processor.set_resource(&resource());
     Ok(Some(Traces(processor)))
 }
 
-/// On a machine that has no certificate authorities, those are believed that registries are believed by.
+/// The HTTP client. On a host without CA certificates, it trusts the same roots as registry access.
 fn client() -> Result<Client> {
     let timeout = said(&["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]);
     let timeout = timeout.and_then(|text| text.parse().ok()).map(Duration::from_millis);
@@ -82,7 +83,7 @@ fn client() -> Result<Client> {
     })
 }
 
-/// Who sends them.
+/// The resource attributes that identify this agent.
 fn resource() -> Resource {
     let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
     let resource = Resource::builder_empty()
@@ -96,7 +97,7 @@ fn resource() -> Resource {
     }
 }
 
-/// Says once, and not for each batch, that nobody takes them.
+/// Wraps the exporter to log an unreachable collector once, not for each batch.
 #[derive(Debug)]
 struct Exporter {
     exporter: opentelemetry_otlp::SpanExporter,
@@ -110,7 +111,7 @@ impl SpanExporter for Exporter {
         if let Err(error) = &outcome
             && !was_away
         {
-            tracing::warn!(%error, "traces are lost: nobody takes them where OTEL_EXPORTER_OTLP_ENDPOINT says");
+            tracing::warn!(%error, "traces are lost: cannot export to OTEL_EXPORTER_OTLP_ENDPOINT");
         }
         outcome
     }
@@ -120,13 +121,13 @@ impl SpanExporter for Exporter {
     }
 }
 
-/// What is known of a span.
+/// The data collected for a span.
 #[derive(Debug, Clone)]
 struct Seen {
-    /// None where nothing around it is traced, nor done for a task.
+    /// `None` if no enclosing span is exported or belongs to a task.
     trace: Option<TraceId>,
     id: SpanId,
-    /// The span around it of which somebody is told.
+    /// The nearest enclosing span that is exported.
     parent: SpanId,
     began: SystemTime,
     fields: Vec<KeyValue>,
@@ -193,7 +194,7 @@ impl Visit for Seen {
     }
 }
 
-/// The number of a task's trace: the task's own, which has as many digits to the base of 36 as fit.
+/// A task's trace ID: the task ID read as a base-36 number, which fits in 128 bits.
 fn trace_of(task: &str) -> TraceId {
     let digits = task.chars().filter_map(|digit| digit.to_digit(36));
     let number = digits.fold(0_u128, |number, digit| number.wrapping_mul(36).wrapping_add(digit.into()));
@@ -210,7 +211,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Traces {
         let around = span.parent().and_then(|parent| parent.extensions().get::<Seen>().cloned());
         let mut seen = Seen::new(around.as_ref(), is_traced(attributes.metadata()));
         attributes.record(&mut seen);
-        // What is in it has to know.
+        // Child spans inherit the trace ID.
         if is_traced(attributes.metadata()) {
             seen.trace.get_or_insert_with(|| TraceId::from_bytes(rand::random()));
         }

@@ -1,8 +1,8 @@
-//! `make sim`: what the managers of a swarm compute, keep and send as it grows.
+//! `make sim`: a scalability benchmark of the managers' CPU time, state size and traffic as a swarm grows.
 //!
-//! `growth [NODES]...`, from 2, each with 100 tasks for every node. Everything runs in one thread and in virtual time: the control
-//! API, the store, the brains, the dispatcher's tables, and nodes that only pretend. One service in ten has a network of its
-//! own, and the small one. The times are those of the processor.
+//! `growth [NODES]...`, from 2, each with 100 tasks per node. Everything runs in one thread and in virtual time: the
+//! control API, the store, the reconcilers, the dispatcher's tables, and simulated nodes. One service in ten has a
+//! network of its own, as does the small one. Times are CPU times.
 #![allow(clippy::disallowed_methods, reason = "a program of its own")]
 
 use std::process::ExitCode;

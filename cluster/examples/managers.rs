@@ -1,7 +1,8 @@
-//! `make sim-managers`: real managers agree while machines lose power, networks are cut and disks fail, in virtual time.
+//! `make sim-managers`: a deterministic simulation that checks that real managers agree under power loss, network
+//! partitions and disk failures, in virtual time.
 //!
-//! `managers [SEED] [COUNT]`. The same seed tells the same story; so many are told, beginning with that one. What the managers
-//! of a single one say meanwhile is shown as RUST_LOG wants it.
+//! `managers [SEED] [COUNT]`. Runs COUNT simulations, starting with SEED; the same seed gives the same run. For a
+//! single run, the managers' log is shown as RUST_LOG selects.
 #![allow(clippy::disallowed_methods, reason = "a program of its own")]
 
 use std::process::{Command, ExitCode};

@@ -1,8 +1,9 @@
-//! `make sim`: a swarm of so many nodes and tasks lives through seeded faults in one thread, and has to heal.
+//! `make sim`: a deterministic, single-threaded simulation that injects seeded faults into a swarm and checks that it
+//! recovers.
 //!
-//! `sim [NODES] [TASKS] [SEED] [ROUNDS]`. The same numbers tell the same story; a round is a second of the swarm's time.
-//! It stops with a message at the first address or port that is given twice, or state that goes back, and fails if the
-//! swarm is not as specified an hour after the faults have ended.
+//! `sim [NODES] [TASKS] [SEED] [ROUNDS]`. The same arguments give the same run; a round is a second of simulated time.
+//! It stops with a message at the first address or port that is allocated twice, or state that regresses, and fails if
+//! the swarm has not converged an hour after the faults have ended.
 #![allow(clippy::disallowed_methods, reason = "a program of its own")]
 
 use std::process::ExitCode;

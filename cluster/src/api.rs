@@ -10,7 +10,7 @@ pub(crate) type EncodedChanges = std::sync::Arc<Vec<u8>>;
 /// An [`AssignmentsMessage`] whose last changes are encoded already. To protobuf, messages in a row are one, with their lists joined.
 #[derive(Debug, Default)]
 pub struct SplicedAssignments {
-    /// For who receives it, all of it.
+    /// On the receiving side, the whole message.
     pub(crate) message: AssignmentsMessage,
     /// What other nodes are sent, too.
     pub(crate) shared: Vec<EncodedChanges>,

@@ -1,7 +1,8 @@
-//! The file of `swarm snapshot save`: the whole state of a swarm, with which another node can make it anew.
+//! The backup file of `swarm snapshot save`: the whole state of a swarm, from which another node can restore it.
 //!
-//! `mark, length, description, sealed state`. The description can be read by anybody, and is part of the seal. The state holds
-//! the swarm's keys, so that it is sealed as on the managers' disks: with a key that lies in a file of its own.
+//! Layout: `magic, length, description, encrypted state`. The description is plain text and holds the checksum of the
+//! encrypted state. The state contains the swarm's keys, so it is encrypted as on the managers' disks, with a key
+//! stored in a separate file.
 
 use prost::Message;
 use ring::digest::{SHA256, digest};
@@ -28,13 +29,13 @@ pub struct Description {
     pub saved_at_ns: i64,
     /// The release that saved it.
     pub release: String,
-    /// So many of them.
+    /// Number of nodes.
     pub nodes: usize,
-    /// So many of them.
+    /// Number of services.
     pub services: usize,
-    /// So many of them.
+    /// Number of networks.
     pub networks: usize,
-    /// So many of them, ended ones included.
+    /// Number of tasks, including ended ones.
     pub tasks: usize,
     /// Of the sealed state, in hexadecimal digits.
     #[serde(rename = "SHA256")]
@@ -42,7 +43,7 @@ pub struct Description {
 }
 
 fn damaged(reason: &str) -> Error {
-    Error::bad_argument(format!("not a whole snapshot of a swarm: {reason}"))
+    Error::bad_argument(format!("invalid swarm snapshot: {reason}"))
 }
 
 fn checksum(sealed: &[u8]) -> String {
@@ -61,7 +62,7 @@ pub fn new_key() -> Vec<u8> {
 /// The content of a file with this state.
 ///
 /// # Errors
-/// If the key is none.
+/// If the key is invalid.
 pub(crate) fn write(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8>, Error> {
     let mut description = Description {
         cluster_id: view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
@@ -82,18 +83,18 @@ pub(crate) fn write(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8
     Ok([MARK.as_slice(), &length.to_le_bytes(), &description, &sealed].concat())
 }
 
-/// What the file says of itself, and the sealed state, which is the one that was written.
+/// The description and the encrypted state, after verifying the checksum.
 fn read(file: &[u8]) -> Result<(Description, &[u8]), Error> {
-    let rest = file.strip_prefix(MARK).ok_or_else(|| damaged("it does not begin as one"))?;
+    let rest = file.strip_prefix(MARK).ok_or_else(|| damaged("the file header is not recognized"))?;
     let parts = rest.split_at_checked(4).and_then(|(length, rest)| {
         let length = u32::from_le_bytes(length.try_into().ok()?);
         rest.split_at_checked(usize::try_from(length).ok()?)
     });
-    let (description, sealed) = parts.ok_or_else(|| damaged("it ends too early"))?;
+    let (description, sealed) = parts.ok_or_else(|| damaged("the file is truncated"))?;
     let description: Description =
         serde_json::from_slice(description).map_err(|_| damaged("its description cannot be read"))?;
     if checksum(sealed) != description.sha256 {
-        return Err(damaged("its checksum is another one"));
+        return Err(damaged("checksum mismatch"));
     }
     Ok((description, sealed))
 }
@@ -116,7 +117,7 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
 pub(crate) fn open(file: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
     let (_, sealed) = read(file)?;
     let plain = key(key_bytes)?.open(MARK, sealed);
-    let plain = plain.map_err(|_| Error::bad_argument("the snapshot was sealed with another key"))?;
+    let plain = plain.map_err(|_| Error::bad_argument("the snapshot was encrypted with another key"))?;
     let snapshot: StoreSnapshot =
         crate::raft::read_whole(&plain).map_err(|error| Error::new(ErrorKind::NotSupported, error.to_string()))?;
     Ok(View::from_snapshot(snapshot))

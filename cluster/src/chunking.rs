@@ -1,5 +1,5 @@
-//! Answers with tasks, each of which has its whole specification: they are sent in parts, so that none is larger than its reader
-//! takes, and are whole again behind the client.
+//! Pagination and chunking of responses that list tasks. Each task carries its full specification, so responses are
+//! split to stay below the reader's message size limit, and the client reassembles them.
 
 use std::mem;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const PART_BYTES: usize = 4 << 20;
 
 type Answers<T> = BoxStream<'static, Result<T, Error>>;
 
-/// An answer of which further tasks may come after it.
+/// A response whose tasks may continue in further chunks.
 pub(crate) trait Parted: Default + Send + 'static {
     /// Those that it has.
     fn tasks(&mut self) -> &mut Vec<Task>;
@@ -47,8 +47,8 @@ macro_rules! parted {
 
 parted! { ListTasksResponse WatchServiceResponse WatchSwarmResponse }
 
-/// Of the tasks that come after an id those that one part has, in the order of their ids. Whoever names no id gets all: he is of
-/// a release that knows no parts.
+/// One page of the tasks whose ID follows `after`, in ID order. A client that sends no ID predates pagination and gets
+/// all tasks.
 pub(crate) fn page<'a>(tasks: impl Iterator<Item = &'a Arc<model::Task>>, after: Option<&str>) -> ListTasksResponse {
     let is_left = |task: &&Arc<model::Task>| after.is_none_or(|after| task.id.as_str() > after);
     let mut left: Vec<&Arc<model::Task>> = tasks.filter(is_left).collect();
@@ -86,7 +86,7 @@ fn parts<T: Parted>(mut part: T) -> Vec<T> {
     parts
 }
 
-/// The answers as they were before [`split`]. One whose end does not come is none.
+/// Reassembles the responses that [`split`] divided. A response whose last chunk never arrives is dropped.
 pub(crate) fn joined<T: Parted>(parts: Answers<T>) -> Answers<T> {
     let next = |mut parts: Answers<T>| async move {
         let Some(mut answer) = parts.try_next().await? else { return Ok(None) };

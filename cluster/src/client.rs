@@ -1,4 +1,4 @@
-//! For programs on the same machine: the agent's services over its unix socket, with errors of the crate's own type.
+//! gRPC client for the local agent's services over its Unix socket, with this crate's error type.
 
 mod upgrade;
 
@@ -129,12 +129,12 @@ impl Client {
         Ok(Self { channel })
     }
 
-    /// The node's own affairs.
+    /// Client for operations on the local node.
     fn local(&self) -> LocalClient<Channel> {
         LocalClient::new(self.channel.clone())
     }
 
-    /// The swarm's.
+    /// Client for the swarm's control API.
     fn control(&self) -> ControlClient<Channel> {
         ControlClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -177,7 +177,7 @@ impl Client {
         answers(self.control().watch_usage(request).await)
     }
 
-    /// The content of a file from which the swarm can be made anew, in parts.
+    /// Streams, in chunks, a snapshot file from which the swarm can be restored.
     ///
     /// # Errors
     /// What the manager refuses; the stream ends with an error where a part is missing.
@@ -185,10 +185,11 @@ impl Client {
         answers(self.control().save_snapshot(request).await)
     }
 
-    /// A way into the container of a task that runs: SERVICE, SERVICE.SLOT, SERVICE.NODE or as a task is named.
+    /// Opens a tunnel into the container of a running task, given as SERVICE, SERVICE.SLOT, SERVICE.NODE or a task
+    /// reference.
     ///
     /// # Errors
-    /// [`OpenError::Refused`] if the container's node cannot do it, [`OpenError::Swarm`] if nobody can be asked.
+    /// [`OpenError::Refused`] if the container's node cannot open it, [`OpenError::Swarm`] if the swarm is unreachable.
     pub async fn open_tunnel(&self, task: &str, end: TunnelEnd) -> Result<Tunnel, OpenError> {
         let (sender, receiver) = mpsc::channel(tunnel::DEPTH);
         let target = TunnelTarget { r#ref: task.to_owned(), end: Some(end.into()) };
@@ -201,7 +202,7 @@ impl Client {
             Some(Part::Failed(failed)) => {
                 Err(OpenError::Refused { message: failed.message, exit_code: failed.exit_code })
             }
-            _ => Err(Error::new(ErrorKind::Unavailable, "the task's node broke off").into()),
+            _ => Err(Error::new(ErrorKind::Unavailable, "the task's node closed the connection").into()),
         }
     }
 
@@ -252,7 +253,7 @@ calls! {
     control get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
     /// Makes a join token with limits.
     control create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
-    /// Makes one worthless.
+    /// Revokes such a token.
     control remove_join_token(RemoveJoinTokenRequest) -> RemoveJoinTokenResponse;
     /// All nodes.
     control list_nodes(ListNodesRequest) -> ListNodesResponse;
@@ -273,7 +274,7 @@ calls! {
     /// Removes a service.
     control remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
     control rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
-    /// Why changes would be refused, and what those of secrets and configs would replace. None is made.
+    /// Dry run: why changes would be rejected, and what changes of secrets and configs would replace.
     control try_changes(TryChangesRequest) -> TryChangesResponse;
     /// One task, by id, name or the beginning of an id.
     control get_task(GetTaskRequest) -> GetTaskResponse;
@@ -283,9 +284,9 @@ calls! {
     control list_networks(ListNetworksRequest) -> ListNetworksResponse;
     /// One network with what is on it, by id, name or the beginning of an id.
     control get_network(GetNetworkRequest) -> GetNetworkResponse;
-    /// Removes a network that nobody uses.
+    /// Removes an unused network.
     control remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
-    /// Keeps a secret or a config.
+    /// Creates a secret or a config.
     control create_blob(CreateBlobRequest) -> CreateBlobResponse;
     /// All secrets, or all configs, without what they hold.
     control list_blobs(ListBlobsRequest) -> ListBlobsResponse;
@@ -295,7 +296,7 @@ calls! {
     control remove_blob(RemoveBlobRequest) -> RemoveBlobResponse;
     /// Gives a secret or a config a new version, and the services that use it.
     control update_blob(UpdateBlobRequest) -> SetBlobVersionResponse;
-    /// Puts a version that is kept in force again.
+    /// Makes a retained version current again.
     control roll_back_blob(RollBackBlobRequest) -> SetBlobVersionResponse;
     /// Takes an address on a network for a single container of this node.
     control create_attachment(CreateAttachmentRequest) -> CreateAttachmentResponse;
@@ -347,7 +348,7 @@ impl Client {
     }
 }
 
-/// Refuses what is too large before it is sent: who gets it only says that it is.
+/// Rejects an oversized request before it is sent: the server's error would give no details.
 fn check_size(method: &str, bytes: usize) -> Result<(), Error> {
     if bytes <= REQUEST_BYTES_MAX {
         return Ok(());

@@ -1,8 +1,9 @@
-//! Time, chance and threads, handed in: what decides here asks these, and never the system.
+//! The injected environment: clock, random numbers and blocking threads. Code that makes decisions uses these, never
+//! the system directly.
 //!
-//! So a test turns the clock by hand and counts ids instead of drawing them. Made once, by whoever starts the agent, and
-//! given to everything that runs in it. **Secrets are not drawn here:** keys, tokens and nonces come from the system's own
-//! generator always, because a test that could foresee them would prove nothing.
+//! This lets a test advance the clock manually and get deterministic IDs. The code that starts the agent creates it
+//! once and passes it to every component. **Secrets do not come from here:** keys, tokens and nonces always use the
+//! system's generator, because a test that could predict them would prove nothing.
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -18,12 +19,12 @@ use crate::metrics::Measures;
 /// So long at most after the wall clock was set, or the machine has woken, [`Clock::sleep_until`] notices.
 const WALL_STEP: Duration = Duration::from_secs(20);
 
-/// The wall clock, which may be set, and the time that passes, which only grows.
+/// The wall clock, which may be set, and the monotonic clock.
 pub trait Clock: Debug + Send + Sync + 'static {
     /// What the wall clock shows.
     fn now(&self) -> SystemTime;
 
-    /// A point of the time that passes.
+    /// The current monotonic time.
     fn instant(&self) -> Instant;
 
     /// Returns when `duration` has passed.
@@ -45,13 +46,13 @@ pub trait Clock: Debug + Send + Sync + 'static {
 pub(crate) struct Elapsed;
 
 impl dyn Clock {
-    /// What `work` gives within `limit`; then it is dropped.
+    /// Runs `work` with a timeout, and drops it if `limit` expires.
     ///
     /// # Errors
     /// If it takes longer.
     pub(crate) async fn limit<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
         let late = self.sleep(limit);
-        // Biased: what is done in time counts, also where nobody looked until later.
+        // Biased: work that finished in time counts, even if it is polled only after the deadline.
         tokio::select! {
             biased;
             output = work => Ok(output),
@@ -60,7 +61,7 @@ impl dyn Clock {
     }
 }
 
-/// Where random numbers come from that are no secrets.
+/// A source of random numbers that are not secrets.
 pub trait Chance: Debug + Send + Sync + 'static {
     /// The next number.
     fn number(&self) -> u64;
@@ -82,33 +83,33 @@ pub trait Chance: Debug + Send + Sync + 'static {
 /// Something to be done that blocks or takes long.
 pub type Work = Box<dyn FnOnce() + Send>;
 
-/// Who does what would hold up the async threads.
+/// Runs blocking work outside the async threads.
 pub trait Threads: Debug + Send + Sync + 'static {
-    /// Has it done to its end, whoever waits for it.
+    /// Runs `work` to completion, even if the caller stops waiting.
     fn begin(&self, work: Work);
 }
 
-/// What `work` gives, which `begin` has somebody do at once; an error if it does not come to its end.
+/// Passes `work` to `begin` at once and returns a receiver for its result, which fails if the work does not complete.
 pub(crate) fn done<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     begin: impl FnOnce(Work),
 ) -> oneshot::Receiver<T> {
     let (sender, receiver) = oneshot::channel();
-    // Nobody may wait for it any more.
+    // The receiver may have been dropped.
     begin(Box::new(move || drop(sender.send(work()))));
     receiver
 }
 
-/// All of them. Cheap to clone.
+/// The clock, random number generator, thread pool and metrics. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Surroundings {
     /// Time.
     pub clock: Arc<dyn Clock>,
-    /// Chance.
+    /// Random numbers.
     pub chance: Arc<dyn Chance>,
     /// Threads.
     pub threads: Arc<dyn Threads>,
-    /// Where it is counted how long things take.
+    /// Latency metrics.
     pub measures: Measures,
 }
 
@@ -119,7 +120,7 @@ impl Surroundings {
         Self { clock, chance, threads, measures: Measures::default() }
     }
 
-    /// What `work` gives, which may take long: it is done in the caller's span, and holds up no async thread.
+    /// Runs slow `work` in the caller's span without blocking an async thread.
     ///
     /// # Errors
     /// If it did not come to its end: the runtime ends.
@@ -158,7 +159,7 @@ impl Clock for SystemClock {
 
     fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // The time that passes stands still while the machine is asleep, and knows nothing of a clock that is set.
+            // The monotonic clock stops during suspend and ignores changes to the wall clock.
             while let Ok(left) = time.duration_since(SystemTime::now()).map(|left| left.min(WALL_STEP)) {
                 if left.is_zero() {
                     return;
@@ -202,7 +203,7 @@ mod by_hand {
 
     use super::{Arc, BoxFuture, Chance, Clock, Debug, Duration, Instant, SystemTime, Threads, UNIX_EPOCH, Work};
 
-    /// Everybody shares one: nothing depends on when another is ready.
+    /// Runs work inline on the calling thread, so that results do not depend on thread scheduling.
     #[derive(Debug)]
     pub(super) struct OneThread;
 
@@ -253,7 +254,7 @@ mod by_hand {
             Self { hands: Arc::new(watch::Sender::new(hands)), base: Instant::now() }
         }
 
-        /// So much time passes, on the wall too. Who sleeps until then is woken.
+        /// Advances both the monotonic and the wall clock, and wakes the sleepers that are due.
         pub(crate) fn advance(&self, duration: Duration) {
             self.hands.send_modify(|hands| {
                 hands.wall += duration;
@@ -261,7 +262,7 @@ mod by_hand {
             });
         }
 
-        /// Somebody sets the wall clock; no time passes.
+        /// Sets the wall clock without advancing the monotonic one.
         pub(crate) fn set(&self, wall: SystemTime) {
             self.hands.send_modify(|hands| hands.wall = wall);
         }

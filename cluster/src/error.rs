@@ -1,8 +1,8 @@
-//! A refusal or a failure as it crosses the wire: of what kind it is, and the words for whoever reads them.
+//! The crate's error type, an error kind and a user-facing message, and its conversion to and from a gRPC status.
 //!
-//! A kind travels beside gRPC's code, in the metadata [`KIND_METADATA`], because the codes are too few: a manager that
-//! has no quorum and an agent that is stopping are both `UNAVAILABLE`. A node of another release may send no kind, or one
-//! that is not known here: then the code tells. **Nobody branches on the words.**
+//! The kind travels in the metadata [`KIND_METADATA`] because gRPC has too few codes: a manager without quorum and an
+//! agent that is stopping are both `UNAVAILABLE`. A node of another release may send no kind, or an unknown one; the
+//! code then decides. **Code must not branch on the message.**
 
 use skep_common::ErrorKind;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -10,8 +10,7 @@ use tonic::{Code, Status};
 
 /// Name of the metadata entry that carries [`ErrorKind::name`].
 pub(crate) const KIND_METADATA: &str = "skep-error-kind";
-/// Name of the metadata entry of a refusal after which nothing can have been changed: whoever passed the request on may
-/// send it again.
+/// The metadata entry that marks an error after which nothing can have changed, so a proxy may resend the request.
 pub(crate) const UNTOUCHED_METADATA: &str = "skep-untouched";
 /// Docker's words for a lost quorum, and the way out.
 pub(crate) const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. \
@@ -33,7 +32,7 @@ impl Error {
         Self { kind, message: message.into(), untouched: false }
     }
 
-    /// The same, said before anything was changed.
+    /// The same error, marked as raised before anything was changed.
     pub(crate) fn untouched(self) -> Self {
         Self { untouched: true, ..self }
     }
@@ -43,7 +42,7 @@ impl Error {
         self.kind
     }
 
-    /// The words of whoever refused, which are a user's words already.
+    /// The user-facing message.
     pub fn message(&self) -> &str {
         &self.message
     }
@@ -94,7 +93,7 @@ impl From<Status> for Error {
         // Made on this side of a connection that broke: tonic's words would mean nothing to a user.
         let broken = matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal) && is_local(&status);
         let message = match broken {
-            true => "the agent stopped while it was asked; see its log and try again".to_owned(),
+            true => "the agent stopped during the request; see its log and try again".to_owned(),
             false => status.message().to_owned(),
         };
         Self { kind, message, untouched: status.metadata().contains_key(UNTOUCHED_METADATA) }
@@ -148,7 +147,7 @@ pub(crate) fn kind_of(status: &Status) -> ErrorKind {
     })
 }
 
-/// Whether the status was made on this side: the connection failed, nobody has answered.
+/// Whether the status was created locally because the connection failed.
 fn is_local(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }

@@ -1,4 +1,5 @@
-//! The border between the swarm and one machine: the agent drives these traits, and never the kernel.
+//! The executor interface between the swarm and one host's containers and networks. The agent calls these traits, never
+//! the kernel.
 //!
 //! Implemented in `skep-engine` over the `runtime`, `net` and `image` crates, and by `sim::Machine` under test.
 
@@ -66,7 +67,7 @@ pub struct Configured {
     pub changes: usize,
 }
 
-/// How a task's container stands.
+/// The observed state of a task's container.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observed {
     /// The container exists.
@@ -89,7 +90,7 @@ pub struct Observed {
     pub paused: bool,
     /// What its last health check printed, as one short line.
     pub health_output: String,
-    /// What is to run in it once it has started has not yet, or has failed.
+    /// Its `post_start` hooks have not run yet, or have failed.
     pub hooks_left: bool,
 }
 
@@ -141,8 +142,8 @@ pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// Something in a container that a tunnel leads to, opened. Dropped, it is closed, and a program that was started for it
-/// is hung up on.
+/// The opened target of a tunnel in a container. Dropping it closes the stream and hangs up on a process that was
+/// started for it.
 pub struct Opened {
     /// What is sent there and comes from there.
     pub stream: Box<dyn Duplex>,
@@ -156,7 +157,7 @@ pub struct Opened {
     pub warnings: Vec<String>,
 }
 
-/// A program in a container with somebody in front of it.
+/// A process in a container with a client attached.
 #[async_trait]
 pub trait Attended: Send + Sync {
     /// Sends it a signal. One that has ended does not need it.
@@ -195,7 +196,7 @@ pub trait Executor: Send + Sync + 'static {
         std::future::pending().await
     }
 
-    /// How many quarters of the machine's processors are wanted.
+    /// The host's CPU demand, in quarters of its CPUs.
     fn busy_quarters(&self) -> u32 {
         0
     }
@@ -216,7 +217,7 @@ pub trait Executor: Send + Sync + 'static {
         None
     }
 
-    /// Whom to ask for a task's image before a registry, from now on.
+    /// Sets the peers that are asked for a task's image before a registry.
     fn meet(&self, _peers: Arc<dyn ImagePeers>) {}
 
     /// The agent's binary; `None` if managers cannot upgrade it.
@@ -256,8 +257,8 @@ pub trait Controller: Send + Sync {
     /// With a `lease` it stops by itself as after [`Controller::lease`].
     async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError>;
 
-    /// Runs in the container that has started what its service has for that. **Nothing is run twice**, also by another agent:
-    /// asked again, it says what became of it.
+    /// Runs the service's `post_start` hooks in the started container. **No hook runs twice**, even under another
+    /// agent: a repeated call returns the earlier outcome.
     async fn post_start(&self) -> Result<(), ExecutorError> {
         Ok(())
     }
@@ -277,7 +278,7 @@ pub trait Controller: Send + Sync {
         Ok(0)
     }
 
-    /// Leads nobody new to the container's own ports of the machine; who is connected stays so.
+    /// Stops forwarding new connections to the container's published host ports; established ones stay.
     async fn close_ports(&self) -> Result<(), ExecutorError> {
         Ok(())
     }
@@ -285,13 +286,14 @@ pub trait Controller: Send + Sync {
     /// Returns at the next change of what [`Controller::observe`] tells (exit, health). May return early.
     async fn changed(&self);
 
-    /// What its service has to run before, stop signal, grace period, kill. Returns when the process has ended.
+    /// Runs the `pre_stop` hooks, sends the stop signal, waits for the grace period, then kills. Returns when the
+    /// process has ended.
     async fn shutdown(&self) -> Result<(), ExecutorError>;
 
     /// Removes the container with its writable layer and anonymous volumes.
     async fn remove(&self) -> Result<(), ExecutorError>;
 
-    /// Opens something in the running container to somebody at a manager.
+    /// Opens a tunnel target in the running container for a client at a manager.
     async fn open(&self, end: &TunnelEnd) -> Result<Opened, CannotOpen>;
 
     /// The container's output, oldest first.

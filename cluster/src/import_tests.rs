@@ -1,5 +1,5 @@
-//! Who may import whom within this crate, as a test over the sources: the compiler would let the stages of the
-//! pipeline lean on each other, and a rule that two of them need would end up in one of them.
+//! Tests the import rules between this crate's modules by reading the sources. The compiler would let pipeline stages
+//! depend on each other, and a rule that two of them need would end up in one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

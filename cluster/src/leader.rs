@@ -1,4 +1,4 @@
-//! Starts every brain when this manager wins the leadership, and stops them when it loses it. Nothing else.
+//! Starts all reconcilers when this manager becomes the leader, and stops them when it loses leadership.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use crate::scheduler::{Hearsay, Rebalancer, Scheduler};
 use crate::store::{Store, Turn};
 use crate::timing::Timing;
 
-/// Runs the brains until `cancel`; returns when all of them have stopped. `turn` is shared with the control API, `hearsay` with
-/// those whom the nodes tell.
+/// Runs the reconcilers until `cancel`; returns when all have stopped. `turn` is shared with the control API, `hearsay`
+/// with the services that receive the nodes' reports.
 pub(crate) async fn run_leader(
     store: Arc<dyn Store>,
     turn: Turn,

@@ -1,5 +1,5 @@
-//! Everything about many machines: the replicated state of a swarm, the brains that decide over it,
-//! the certificates, and the agent that carries out what was decided.
+//! Swarm orchestration: the replicated state, the reconcilers that act on it, the certificates, and the agent that runs
+//! the assigned tasks.
 //!
 //! This crate never touches the kernel: a node's containers and networks are behind [`executor::Executor`],
 //! so that a whole cluster runs in one process under test.

@@ -1,5 +1,5 @@
-//! What an agent counts of its own work, for who scrapes it. Handed in with time and chance, so that whoever does something
-//! says there how long it took.
+//! The agent's Prometheus metrics. They are passed in with the clock and the RNG, so that each component records its
+//! own latencies.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -20,7 +20,7 @@ type Whole = Gauge<u64, AtomicU64>;
 /// One of the numbers that are told of a service.
 type Part = fn(&ServiceUsage) -> u64;
 
-/// Upper bounds in seconds, by which it is told how long things take.
+/// Histogram bucket bounds, in seconds.
 const LATENCIES: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 
 /// What the containers of a service use on this node.
@@ -32,14 +32,14 @@ pub(crate) struct ServiceUsage {
     pub used: Usage,
 }
 
-/// What was counted. Clones count together.
+/// The agent's metrics. Clones share the same values.
 #[derive(Debug, Clone)]
 pub struct Measures {
     decisions: Family<Label, Histogram>,
     commits: Histogram,
     networks: Histogram,
     drift: Counter,
-    /// By the service's name; `None` where nobody asks for it.
+    /// By service name; `None` if container metrics are disabled.
     containers: Option<Arc<Mutex<BTreeMap<String, ServiceUsage>>>>,
 }
 
@@ -61,12 +61,12 @@ fn latencies() -> Histogram {
 }
 
 impl Measures {
-    /// Those of an agent that is scraped: it looks at what its containers use, too.
+    /// Metrics for an agent that is scraped: container usage is collected too.
     pub fn scraped() -> Self {
         Self { containers: Some(Arc::default()), ..Self::default() }
     }
 
-    /// A brain has decided.
+    /// Records how long a reconciler took to decide.
     pub(crate) fn decided(&self, brain: &str, took: Duration) {
         self.decisions.get_or_create(&[("brain", brain.to_owned())]).observe(took.as_secs_f64());
     }
@@ -76,13 +76,13 @@ impl Measures {
         self.commits.observe(took.as_secs_f64());
     }
 
-    /// The node's networks were made, or looked through; `drift` is how much somebody else had changed.
+    /// Records that the node's networks were applied or checked; `drift` is the number of outside changes repaired.
     pub(crate) fn networks_made(&self, took: Duration, drift: usize) {
         self.networks.observe(took.as_secs_f64());
         self.drift.inc_by(drift as u64);
     }
 
-    /// Whether anybody asks what containers use.
+    /// Whether container metrics are enabled.
     pub(crate) fn has_containers(&self) -> bool {
         self.containers.is_some()
     }
@@ -94,15 +94,15 @@ impl Measures {
         }
     }
 
-    /// Has all of it told.
+    /// Registers all metrics.
     pub fn register(&self, registry: &mut Registry) {
-        let decisions = "How long the swarm's brains take to decide, on the leader";
+        let decisions = "Time that the swarm's reconcilers take to decide, on the leader";
         registry.register("skep_decision_seconds", decisions, self.decisions.clone());
         let commits = "How long it takes until a change of the swarm's state is committed and applied, on the leader";
         registry.register("skep_raft_commit_seconds", commits, self.commits.clone());
-        let networks = "How long it takes to make or look through the networks and balancers of this node";
+        let networks = "Time to apply or check the networks and load balancers of this node";
         registry.register("skep_network_apply_seconds", networks, self.networks.clone());
-        let drift = "What others had changed of this node's networks and balancers, and was repaired";
+        let drift = "Outside changes to this node's networks and load balancers that were repaired";
         registry.register("skep_network_repaired", drift, self.drift.clone());
         if let Some(services) = &self.containers {
             register_services(&services.lock().unwrap_or_else(PoisonError::into_inner), registry);
@@ -121,23 +121,21 @@ fn register_services(services: &BTreeMap<String, ServiceUsage>, registry: &mut R
         let seconds = Duration::from_nanos(usage.used.cpu_ns).as_secs_f64();
         processors.get_or_create(&[("service", name.clone())]).inc_by(seconds);
     }
-    let help = "Time that a service's containers on this node had processors";
+    let help = "CPU time used by a service's containers on this node";
     registry.register("skep_service_cpu_seconds", help, processors);
     let counted: [(&str, &str, Part); 4] = [
         (
             "skep_service_network_receive_bytes",
-            "What came to a service's containers on this node over networks",
+            "Network bytes received by a service's containers on this node",
             |usage| usage.used.received_bytes,
         ),
-        (
-            "skep_service_network_transmit_bytes",
-            "What a service's containers on this node sent over networks",
-            |usage| usage.used.sent_bytes,
-        ),
-        ("skep_service_disk_read_bytes", "What a service's containers on this node read from disks", |usage| {
+        ("skep_service_network_transmit_bytes", "Network bytes sent by a service's containers on this node", |usage| {
+            usage.used.sent_bytes
+        }),
+        ("skep_service_disk_read_bytes", "Bytes read from disk by a service's containers on this node", |usage| {
             usage.used.read_bytes
         }),
-        ("skep_service_disk_written_bytes", "What a service's containers on this node wrote to disks", |usage| {
+        ("skep_service_disk_written_bytes", "Bytes written to disk by a service's containers on this node", |usage| {
             usage.used.written_bytes
         }),
     ];
@@ -150,14 +148,14 @@ fn register_services(services: &BTreeMap<String, ServiceUsage>, registry: &mut R
     }
 }
 
-/// Has a number told; `what` is its name and what it says.
+/// Registers a gauge; `what` is its name and help text.
 pub(crate) fn gauge(registry: &mut Registry, what: (&str, &str), value: u64) {
     let gauge = Whole::default();
     gauge.set(value);
     registry.register(what.0, what.1, gauge);
 }
 
-/// Has a number told for each value of a label.
+/// Registers a gauge with one value for each value of a label.
 pub(crate) fn gauges(
     registry: &mut Registry,
     what: (&str, &str),

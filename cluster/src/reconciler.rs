@@ -1,13 +1,12 @@
-//! What a brain is, and the one loop that runs any of them on the leader.
+//! The reconciler trait, and the control loop that runs each reconciler on the leader.
 //!
-//! A [`Brain`] decides from a [`View`] and a time, and does nothing else. [`run_brain`] does the rest: it waits for a
-//! commit (or for the time that the brain named), lets commits settle, asks the brain, and proposes what it answers. The
-//! first commits after a pause, or after a change of a service, are answered at once: somebody waits for them.
-//! After a conflict it asks again with the newest view, so a brain never has to know that others write too.
+//! A [`Brain`] only computes changes from a [`View`] and a time. [`run_brain`] does the rest: it waits for a commit (or
+//! for the time that the reconciler requested), debounces, calls the reconciler and proposes its changes. The first
+//! commits after a pause, or after a service change, skip the debounce because a user is waiting for them. After a
+//! conflict it calls the reconciler again with the newest view, so a reconciler need not know about other writers.
 //!
-//! A brain may remember at what it need not look again before something changes there ([`crate::store::Reader`]).
-//! **Invariant:** nothing that it keeps between calls matters to its decisions: a new leader's, which starts with nothing,
-//! decides the same.
+//! A reconciler may cache which objects need no attention until they change ([`crate::store::Reader`]). **Invariant:**
+//! no cached state affects its decisions: a new leader's reconciler, which starts empty, decides the same.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,16 +20,17 @@ use crate::env::{Clock, Surroundings};
 use crate::error::chain;
 use crate::store::{Haste, Packed, ProposeError, Store, TRANSACTION_ACTIONS_MAX, Turn, View, packed};
 
-/// A clock that gains so much between two decisions was set.
+/// A wall clock that gains this much between two decisions has been set.
 const CLOCK_SET: Duration = Duration::from_secs(1);
 
-/// While commits settle, it is looked so often in the quiet time whether there was another: thousands a second wake nobody.
+/// How often per debounce period to check for another commit, so that thousands of commits a second do not each wake
+/// the loop.
 const LOOKS: u32 = 5;
 
 /// Source of ids for new objects; random in production, counted under test.
 pub(crate) type IdSource<'a> = &'a mut dyn FnMut() -> String;
 
-/// What a brain wants changed, and when it wants to be asked again if nothing happens before.
+/// The changes that a reconciler wants, and when to call it again if nothing changes before.
 #[derive(Debug, Default)]
 pub(crate) struct Decision {
     /// Units that are each applied wholly or not at all, none longer than [`TRANSACTION_ACTIONS_MAX`].
@@ -57,7 +57,7 @@ impl Decision {
     }
 }
 
-/// Decides over one aspect of the swarm.
+/// Reconciles one aspect of the swarm.
 pub(crate) trait Brain: Send + 'static {
     /// For the log.
     fn name(&self) -> &'static str;
@@ -68,7 +68,7 @@ pub(crate) trait Brain: Send + 'static {
     /// The wall clock is ahead of the time that has passed since the last decision: it was set, or the machine has slept.
     fn clock_was_set(&mut self, _now_ns: i64) {}
 
-    /// Held while it decides and its decision is committed, if others give out the same things.
+    /// A lock held from deciding until the decision is committed, if others allocate the same resources.
     fn turn(&self) -> Option<&Turn> {
         None
     }
@@ -104,7 +104,7 @@ impl Default for Pace {
     }
 }
 
-/// Runs `brain` until `cancel` (given when this manager no longer leads), or until the store stops.
+/// Runs the reconciler until `cancel` fires (when this manager loses leadership) or the store stops.
 pub(crate) async fn run_brain(
     brain: impl Brain,
     store: Arc<dyn Store>,
@@ -137,7 +137,7 @@ async fn turn(
         let (view, begun, now_ns) = (store.view(), clock.instant(), clock.now_ns());
         let passed = begun.saturating_duration_since(last.0) + CLOCK_SET;
         if now_ns.saturating_sub(last.1) > nanoseconds(passed) {
-            tracing::warn!("this machine's clock was set forward, or it has slept");
+            tracing::warn!("the system clock jumped forward, or the host was suspended");
             brain.clock_was_set(now_ns);
         }
         last = (begun, now_ns);
@@ -152,7 +152,7 @@ async fn turn(
             haste.give_up();
         }
         let wake_at = decision.wake_at;
-        // Cancel safe: whoever leads next waits for what is on its way.
+        // Cancel safe: the next leader waits for proposals in flight.
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
             outcome = commit(store.as_ref(), decision, pack, &surroundings, pace) => outcome,
@@ -221,7 +221,7 @@ async fn settle(watch: &mut tokio::sync::watch::Receiver<Arc<View>>, haste: &mut
 
 enum Outcome {
     Done,
-    /// In parts, please.
+    /// Retry with smaller transactions.
     Smaller,
     Retry,
     Stop,
@@ -240,7 +240,7 @@ fn tasks_in(actions: &[StoreAction]) -> Vec<(String, api::TaskState)> {
     actions.iter().filter_map(task).collect()
 }
 
-/// Submits until it is known what has become of it: whoever decides anew before that may have both carried out.
+/// Resubmits until the outcome is known: deciding again before that could get both decisions applied.
 async fn settled(
     store: &dyn Store,
     transaction: StoreTransaction,
@@ -276,7 +276,7 @@ async fn commit(store: &dyn Store, decision: Decision, pack: usize, given: &Surr
             Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if units > 1 => return Outcome::Smaller,
             // Nothing that is decided here will make it fit, and the others must not wait for it.
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) => {
-                tracing::error!(count, error = chain(&error), "left out a decision");
+                tracing::error!(count, error = chain(&error), "dropped a decision that cannot be committed");
             }
             Err(error @ (ProposeError::NoQuorum | ProposeError::NotLeader { .. } | ProposeError::Full(_))) => {
                 tracing::warn!(error = chain(&error), "decision not committed");

@@ -1,4 +1,4 @@
-//! The loop that runs a brain, by the system's clock and by one that a test turns.
+//! Tests of the reconciler loop, with the system clock and with a fake one.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

@@ -1,4 +1,4 @@
-//! The tasks that feed answers which go on, kept until they end: none outlives the leadership in which it was started.
+//! Tracks the tasks that feed streaming responses, so that none outlives the leadership term in which it started.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use crate::env::Clock;
 
-/// So long a reader may take to hear why its stream ends; a slower one just loses it.
+/// How long a client gets to receive the reason why its stream ends. A slower one only loses the stream.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
 /// Running tasks. They are told to end by whatever token they watch; [`Streams::stop`] waits for it.

@@ -1,9 +1,10 @@
-//! How long things may take, stretched as a whole for slow (emulated) machines.
+//! All timeouts and intervals of the cluster, scaled by one factor for slow (emulated) hosts.
 
 use std::iter;
 use std::time::Duration;
 
-/// Who follows the store for something rare looks at it no more often: thousands of commits a second would each wake him.
+/// Minimum interval between checks by code that watches the store for a rare change. Thousands of commits a second
+/// would otherwise each wake it.
 pub(crate) const LOOKS_APART: Duration = Duration::from_millis(10);
 
 /// All time limits of the wire and of raft, derived from one factor.
@@ -19,7 +20,8 @@ impl Timing {
         Self { factor: if factor.is_finite() && factor > 0.0 { factor } else { 1.0 }, has_large_frames: false }
     }
 
-    /// The same for connections that carry images: a sign of life waits behind a frame or two, which take seconds on a slow link.
+    /// The same for connections that carry images: a keepalive ping queues behind a frame or two, which take seconds on
+    /// a slow link.
     pub(crate) fn with_large_frames(self) -> Self {
         Self { has_large_frames: true, ..self }
     }
@@ -61,12 +63,12 @@ impl Timing {
         self.scale(10_000)
     }
 
-    /// A connection from which nothing has come for this long is asked for a sign of life.
+    /// A connection that has been idle for this long is sent a keepalive ping.
     pub(crate) fn quiet(self) -> Duration {
         self.scale(1000)
     }
 
-    /// A connection that gives no sign of life within this time is taken for dead.
+    /// A connection that does not answer a keepalive ping within this time is considered dead.
     pub(crate) fn sign_of_life(self) -> Duration {
         self.scale(if self.has_large_frames { 20_000 } else { 2500 })
     }
@@ -77,7 +79,8 @@ impl Timing {
         self.scale(1500)
     }
 
-    /// How long a task that is to stop waits for a node to lead nobody to it any more: that may be starting hundreds of others.
+    /// How long a stopping task waits for a node to stop routing traffic to it. That node may be starting hundreds of
+    /// other tasks.
     pub(crate) fn drained(self) -> Duration {
         self.scale(20_000)
     }
@@ -87,8 +90,8 @@ impl Timing {
         self.scale(15_000)
     }
 
-    /// So long after it was given up, a node has surely told them to stop: the last to answer it may have been a leader that
-    /// had lost its majority, and a busy machine is late.
+    /// This long after a node is declared down, it has certainly begun to stop its `--single` tasks. It allows for a
+    /// last response from a leader that had lost its majority, and for a busy host.
     pub(crate) fn single_over(self) -> Duration {
         self.single() + self.quorum_lost() + self.scale(10_000)
     }
@@ -155,7 +158,8 @@ impl Default for Timing {
     }
 }
 
-/// What lies between one look at what tasks use and the next. The first says only since when to count, so that the second comes soon.
+/// The intervals between samples of task resource usage. The first sample is only a baseline, so the second follows
+/// soon.
 pub(crate) fn usage_pauses() -> impl Iterator<Item = Duration> {
     iter::once(Duration::from_secs(1)).chain(iter::repeat(Duration::from_secs(2)))
 }

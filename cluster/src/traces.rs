@@ -1,7 +1,7 @@
-//! What is traced: steps of which whoever collects traces is told when they end.
+//! Tracing support: the spans that are exported to a trace collector when they end.
 //!
-//! They are spans as any other, so that the log names them, too. It is by their target that a program knows them, and what is said
-//! of the spans around them belongs to them as well: they need not name their task again.
+//! They are ordinary spans, so they also appear in the log. An exporter recognizes them by their target. They inherit
+//! the fields of enclosing spans, so they need not name their task again.
 
 use std::fmt::Display;
 
@@ -13,7 +13,7 @@ pub const TRACED: &str = "skep_cluster::traced";
 /// Does something in a span, which has a field `error` for why it failed.
 ///
 /// # Errors
-/// Those of what is done.
+/// The error of `work`.
 pub async fn traced<T, E: Display>(span: Span, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     let outcome = work.instrument(span.clone()).await;
     if let Err(error) = &outcome {

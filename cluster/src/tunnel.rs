@@ -1,8 +1,8 @@
-//! One side of a tunnel: bytes between something on this machine (a socket, a program's streams) and the parts of a call.
-//! The client's side and the node's are the same.
+//! One end of a tunnel: relays bytes between a local socket or a process's streams and a streaming gRPC call, with
+//! window-based flow control. The client and the node use the same code.
 //!
-//! **What comes over the call is taken from it at once**, whatever becomes of it here: a signal overtakes the data that a
-//! program does not read, and nobody else's bytes wait. What is kept is bounded by the window.
+//! **Incoming messages are read from the call at once**, whether or not they can be written locally. So a signal
+//! overtakes data that a process does not read, and other calls are not blocked. The window bounds the buffered data.
 
 use std::future::{Future, pending, ready};
 use std::io;
@@ -89,8 +89,8 @@ impl Tunnel {
         carry(io, self.parts, self.sender, |_| ready(()), &Notify::new(), pending()).await
     }
 
-    /// As [`Tunnel::carry`], for a connection that somebody else made. Once nobody reads it any more, the tunnel is cut:
-    /// what would still come is not fetched.
+    /// As [`Tunnel::carry`], for an accepted connection. Once that stops reading, the tunnel is closed and the
+    /// remaining data is not fetched.
     ///
     /// # Errors
     /// As [`Tunnel::carry`].
@@ -109,9 +109,9 @@ pub(crate) fn part(part: Part) -> TunnelPart {
     TunnelPart { part: Some(part) }
 }
 
-/// Carries bytes until both directions have ended. What is sent goes to `sender`; `signalled` gets the signals, and `unread`
-/// is told when `io` takes no more. When the other side is gone, what it has said is written for as long as `patience`
-/// lasts.
+/// Relays bytes until both directions have ended. Outgoing messages go to `sender`, `signalled` receives signals, and
+/// `unread` is notified when `io` accepts no more. After the other side is gone, its buffered data is written until
+/// `patience` completes.
 ///
 /// # Errors
 /// The other side went before that.
@@ -125,7 +125,7 @@ pub(crate) async fn carry<F: Future<Output = ()> + Send>(
 ) -> Result<(), Error> {
     exchange(io, &mut parts, &sender, signalled, unread, patience).await?;
     drop(sender);
-    // Who hangs up before the other side does may cut off the last of what was sent.
+    // Closing before the other side does could cut off the last data sent.
     while parts.next().await.is_some_and(|part| part.is_ok()) {}
     Ok(())
 }
@@ -155,7 +155,7 @@ async fn exchange<F: Future<Output = ()> + Send>(
         sender.closed().await;
         patience.await;
     };
-    // Cancel safe: what is given up was for a program that does not read it, and that nobody waits for.
+    // Cancel safe: the dropped data was for a process that does not read it and that no client waits for.
     tokio::select! {
         () = writing => {}
         () = forgotten => {}
@@ -195,7 +195,7 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
             // Not a stream that was cut off, which has ended, but something that could not be done.
             Err(error) if error.kind() == io::ErrorKind::Other => {
                 let failed = TunnelFailed { message: error.to_string(), exit_code: 1 };
-                // Where nobody hears it, nobody minds.
+                // If the other side is gone, there is no one to report to.
                 let _ = sender.send(part(Part::Failed(failed))).await;
                 return;
             }
@@ -221,13 +221,13 @@ async fn write(
 ) {
     let mut takes = true;
     while let Some(data) = queued.recv().await.filter(|data| !data.is_empty()) {
-        // Where nobody reads any more, the rest is passed over.
+        // Once the local side stops reading, the rest is discarded.
         if takes && writer.write_all(&data).await.is_err() {
             takes = false;
             unread.notify_one();
         }
         window.waiting.fetch_sub(data.len(), Ordering::Relaxed);
-        // Where nobody hears it, nobody sends any more either.
+        // If the other side is gone, it needs no more credit.
         let _ = sender.send(part(Part::Taken(data.len() as u64))).await;
     }
     // It may be closed already.
@@ -246,9 +246,9 @@ async fn receive<F: Future<Output = ()> + Send>(
         let next = match parts.next().await {
             Some(Ok(next)) => next.part,
             _ if ended => return Ok(()),
-            // Made on this side: nobody has said it.
+            // A local transport error, not a status from the peer.
             Some(Err(status)) if std::error::Error::source(&status).is_some() => {
-                let reason = "a manager on the way there is gone: run the command again";
+                let reason = "the connection through a manager was lost: run the command again";
                 return Err(Error::new(ErrorKind::Unavailable, reason));
             }
             Some(Err(status)) => return Err(Error::from(status)),
@@ -258,7 +258,10 @@ async fn receive<F: Future<Output = ()> + Send>(
             Some(Part::Data(data)) if !ended => {
                 ended = data.is_empty();
                 if window.waiting.fetch_add(data.len(), Ordering::Relaxed) + data.len() > WINDOW {
-                    return Err(Error::new(ErrorKind::Internal, "the other end sends more than was agreed on"));
+                    return Err(Error::new(
+                        ErrorKind::Internal,
+                        "the other end exceeded the tunnel's flow control window",
+                    ));
                 }
                 // Read until an empty one.
                 let _ = queue.send(data);

@@ -1,4 +1,5 @@
-//! What the tasks of the swarm use, as long as somebody looks: nodes tell it then every two seconds, and nobody keeps it.
+//! Live resource usage of the swarm's tasks. While a client is subscribed, nodes report it every two seconds. It is
+//! never stored.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,22 +13,22 @@ use crate::store::View;
 /// What tasks use, by node.
 pub(crate) type Told = BTreeMap<NodeId, BTreeMap<TaskId, TaskUsage>>;
 
-/// Where who looks meets the nodes. Clones are the same place.
+/// Connects subscribers with the reporting nodes. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Looks(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// How many look.
+    /// The number of subscribers.
     lookers: watch::Sender<usize>,
     told: Mutex<Told>,
 }
 
-/// Somebody who looks. Dropped, he does no more.
+/// A subscription, which ends when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Look(Looks);
 
-/// What a node tells of its own tasks; of others it has nothing to say.
+/// Keeps only a node's reports about its own tasks.
 pub(crate) fn of_own_tasks(
     view: &View,
     node: &NodeId,
@@ -38,7 +39,7 @@ pub(crate) fn of_own_tasks(
 }
 
 impl Looks {
-    /// One more looks from now on.
+    /// Adds a subscriber.
     pub(crate) fn begin(&self) -> Look {
         self.0.lookers.send_if_modified(|count| {
             *count += 1;
@@ -47,12 +48,12 @@ impl Looks {
         Look(self.clone())
     }
 
-    /// How many look. Signals the first who comes and the last who leaves.
+    /// The number of subscribers. Signals only when the first arrives and the last leaves.
     pub(crate) fn watch(&self) -> watch::Receiver<usize> {
         self.0.lookers.subscribe()
     }
 
-    /// Takes what a node tells of its own tasks: all of them.
+    /// Stores a node's complete report of its own tasks.
     pub(crate) fn tell(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
         let own = of_own_tasks(view, node, told).collect();
         let mut known = self.told();
@@ -67,7 +68,7 @@ impl Looks {
 }
 
 impl Look {
-    /// What was told last.
+    /// The latest reports.
     pub(crate) fn told(&self) -> MutexGuard<'_, Told> {
         self.0.told()
     }

@@ -1,4 +1,4 @@
-//! Twenty lives of a swarm's managers; `make sim-managers` has as many as are wanted.
+//! Runs twenty seeds of the manager simulation; `make sim-managers` runs any number.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 

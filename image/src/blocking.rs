@@ -1,6 +1,6 @@
-//! What blocks, out of the way of an async runtime.
+//! Runs blocking work outside the async runtime's threads.
 
-/// Does on another thread what may block. What panics there, panics here.
+/// Runs `work` on the blocking thread pool. A panic in it is propagated to the caller.
 pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,

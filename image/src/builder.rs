@@ -1,11 +1,11 @@
-//! An image that is made on this machine: another one's layers, new ones on top, and a configuration.
+//! Builds an image locally from a base image's layers, new layers on top, and a configuration.
 //!
 //! ```text
 //! Draft::new(store, Some(base)) ─► add_layer(archive) … ─► finish(configuration, names)
 //! ```
 //!
-//! Until it is finished nobody sees it, and one that is dropped or whose process is killed leaves nothing. What it
-//! stands on is kept meanwhile, whoever removes it.
+//! The image is invisible until it is finished, and leaves nothing behind if it is dropped or its process is killed.
+//! Its base layers are retained meanwhile, even if the base image is removed.
 
 use std::io::Read;
 use std::sync::Arc;

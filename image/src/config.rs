@@ -1,8 +1,8 @@
 //! The configuration document of an image: what to run, and which layers it is made of.
 //!
-//! OCI image specification, `config.md`, and Docker's additions to it (health check, shell). Registries
-//! hold documents written by many tools, so every field but the layers may be missing or null.
-//! Read by the store for every image, and by whoever starts a container from one.
+//! OCI image specification, `config.md`, and Docker's additions to it (health check, shell). Registries hold documents
+//! written by many tools, so every field but the layers may be missing or null. Read by the store for every image, and
+//! by the code that starts a container from one.
 
 use std::collections::BTreeMap;
 

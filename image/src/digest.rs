@@ -40,7 +40,7 @@ pub enum DigestError {
 }
 
 impl DigestError {
-    /// What kind of failure this is: whoever wrote the text has to write another.
+    /// The kind of failure: always a bad argument.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::BadArgument

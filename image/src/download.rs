@@ -1,4 +1,4 @@
-//! What is at an address that the user names, read while it comes: for `import`.
+//! Streams an HTTP(S) download into a blocking reader, for `import`.
 
 use std::io::{self, Read};
 
@@ -12,10 +12,10 @@ use crate::registry::{Pace, RegistryError, RegistrySettings, Transport};
 /// How many pieces of the network's size wait to be read.
 const PIECES_MAX: usize = 16;
 
-/// Has `take` read what is at `url` (`http` or `https`), on a thread where it may block, and returns what that returns.
+/// Calls `take` on a blocking thread with a reader of `url` (`http` or `https`), and returns its result.
 ///
 /// # Errors
-/// The address cannot be asked, or the answer broke off; then `take` has met an error, too.
+/// The request failed, or the response was cut off; `take` then got an error, too.
 pub async fn download<T: Send + 'static>(
     url: &str,
     settings: &RegistrySettings,
@@ -35,7 +35,7 @@ pub async fn download<T: Send + 'static>(
                 Ok(piece) => (Ok(piece.unwrap_or_default()), None),
                 Err(error) => (Err(io::Error::other(error.to_string())), Some(error)),
             };
-            // Who does not want more has a reason of its own.
+            // A reader that stops early reports its own error.
             if sender.send(told).await.is_err() || is_last {
                 return failure;
             }
@@ -51,19 +51,20 @@ pub async fn download<T: Send + 'static>(
 
 fn transport(text: &str, settings: &RegistrySettings) -> Result<(Transport, Url), RegistryError> {
     let invalid = |reason: &str| RegistryError::Client { host: text.to_owned(), reason: reason.to_owned() };
-    let url = Url::parse(text).map_err(|error| invalid(&format!("it is no address: {error}")))?;
+    let url = Url::parse(text).map_err(|error| invalid(&format!("invalid URL: {error}")))?;
     let scheme = match url.scheme() {
         "https" => Scheme::Https,
         "http" => Scheme::Http,
-        _ => return Err(invalid("it is not reached by http")),
+        _ => return Err(invalid("the URL scheme must be http or https")),
     };
-    let host = url.host_str().ok_or_else(|| invalid("it names no host"))?;
+    let host = url.host_str().ok_or_else(|| invalid("the URL has no host"))?;
     let host = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
     let endpoint = Endpoint { registry: host.clone(), host, repository: String::new(), scheme, is_mirror: false };
     Ok((Transport::new(endpoint, None, settings)?, url))
 }
 
-/// What the network sends. An end that was not said is an error: half an archive could pass for a whole one.
+/// Reads the downloaded chunks. An end without the end marker is an error: a truncated archive could pass for a whole
+/// one.
 struct Pieces {
     receiver: mpsc::Receiver<io::Result<Bytes>>,
     piece: Bytes,

@@ -1,7 +1,8 @@
-//! What a user's environment says about registries.
+//! The environment variables of a user that affect registry access: credential files, configuration and trusted
+//! certificates.
 //!
-//! Made by whoever owns the process, which is not this library: it reads no variable of its own, so that a server can
-//! pull for many users. Handed to [`PullOptions::for_environment`](crate::PullOptions::for_environment) and to
+//! The application creates it. This library reads no variable itself, so that a server can pull for many users. Passed
+//! to [`PullOptions::for_environment`](crate::PullOptions::for_environment) and to
 //! [`LoginOptions::for_environment`](crate::LoginOptions::for_environment).
 
 use std::ffi::{OsStr, OsString};
@@ -64,7 +65,7 @@ impl Environment {
         self.registry_auth_file.clone().or_else(of_docker).is_some_and(|path| !path.exists())
     }
 
-    /// Where a user has his own of what is in `/etc/containers`, if the environment says where.
+    /// The user's own counterpart of `/etc/containers`, if the environment locates it.
     pub(crate) fn containers_directory(&self) -> Option<PathBuf> {
         let config = self.config_directory.clone().or_else(|| Some(self.home.as_ref()?.join(".config")))?;
         Some(config.join("containers"))

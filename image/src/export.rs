@@ -1,8 +1,8 @@
-//! An image as it leaves this machine, into a file or to a registry: a manifest, and the blobs that it lists.
+//! Prepares an image for export to an archive or a registry: its manifest, and the blobs that it lists.
 //!
-//! The manifest that the image came with is kept byte for byte where everything it lists is here. It may not be: a layer
-//! that was here when the image came was not fetched again, although its blob was another one. Then, and for an image
-//! that was made here, the manifest is made of what is here.
+//! The image's original manifest is used byte for byte if all its blobs are in the store. They may not be: a layer that
+//! was already present was not fetched again, even if its blob differed. In that case, and for a locally built image, a
+//! manifest is generated from the stored blobs.
 
 use std::fs::File;
 use std::io::Read;

@@ -188,7 +188,7 @@ fn without_layers(digest: Digest, bytes: &[u8]) -> Result<OciImageManifest, Mani
     serde_json::from_value(fields.into()).map_err(|source| ManifestError::Malformed { digest, source })
 }
 
-/// What the entries of an index are for; signatures and the like are for nothing.
+/// The platforms of an index's entries, ignoring signatures and similar entries that have none.
 pub(crate) fn platforms_of(entries: Vec<Descriptor>) -> Vec<Platform> {
     let known = entries.into_iter().filter_map(|entry| entry.platform);
     known.filter(|platform| platform.os != "unknown" && !platform.os.is_empty()).collect()
@@ -208,7 +208,7 @@ impl Descriptor {
             ManifestError::Malformed { digest: document, source }
         };
         let digest = wire.digest.parse().map_err(|error| malformed(format!("{error}")))?;
-        let size = u64::try_from(wire.size).map_err(|_| malformed(format!("{} is no size", wire.size)))?;
+        let size = u64::try_from(wire.size).map_err(|_| malformed(format!("invalid size {}", wire.size)))?;
         // As docker on Linux: the registry is asked for every layer, whatever addresses (`urls`) a manifest names.
         let annotations = wire.annotations.unwrap_or_default();
         Ok(Descriptor { annotations, ..Descriptor::plain(&wire.media_type, digest, size) })
@@ -249,7 +249,7 @@ impl ImageManifest {
         Ok(ImageManifest { config, layers })
     }
 
-    /// What it holds in an image's place, if it only has the shape of one, as signatures and charts have.
+    /// The media type of its content, if it only has the form of an image manifest, as signatures and charts do.
     pub(crate) fn other_content(&self) -> Option<&str> {
         let is_images = |kind: &&str| [IMAGE_CONFIG_MEDIA_TYPE, IMAGE_DOCKER_CONFIG_MEDIA_TYPE].contains(kind);
         let config = Some(self.config.media_type.as_str()).filter(|kind| !is_images(kind));

@@ -1,4 +1,5 @@
-//! What this machine hands to others of its images. They ask by digest: a name means another image elsewhere.
+//! Serves local images to peer nodes. Peers request by digest, because a tag may refer to a different image on another
+//! node.
 
 use std::fs::File;
 
@@ -9,8 +10,8 @@ use crate::platform::Platform;
 use crate::reference::Reference;
 use crate::store::{Holds, Image, ImageRecord, ImageStore, StoreError};
 
-/// Opens a blob of the image whose manifest or index has the digest `image`: that itself, or what it lists. `None` if it is
-/// not here or belongs to something else. An image that is being pulled has the blobs that have come.
+/// Opens a blob of the image whose manifest or index has the digest `image`: that document or a blob it references.
+/// `None` if the blob is missing or belongs to another image. During a pull, the blobs received so far are available.
 ///
 /// # Errors
 /// If the store cannot be read.
@@ -42,7 +43,7 @@ fn lists(store: &ImageStore, manifest: &Digest, blob: &Digest, depth: usize) -> 
     }
 }
 
-/// What an image is made for by one of its digests: an index lists that; else its configuration says it.
+/// The platforms of an image under one of its digests: from the index if there is one, otherwise from the image config.
 ///
 /// # Errors
 /// If the store cannot be read.
@@ -58,16 +59,16 @@ pub fn made_for(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Ve
     Ok(vec![Platform { os: os.clone(), architecture: architecture.clone(), variant: variant.clone() }])
 }
 
-/// An image by a tag that no registry is known to have had: who wants that one can only have it from here.
+/// A tagged image that is not known to be in any registry, so peers can get it only from this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnImage {
-    /// Which it is here.
+    /// The local image id.
     pub id: ImageId,
     /// Without a digest.
     pub tag: Reference,
     /// To which [`pin`] pins the tag.
     pub digest: Digest,
-    /// What it is made for.
+    /// The platforms it supports.
     pub platforms: Vec<Platform>,
 }
 
@@ -77,7 +78,7 @@ pub struct OwnImage {
 /// If the list of images cannot be read.
 pub fn own_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
     let described = |(tag, image): (Reference, Image)| {
-        // Where the archive of a layer is missing, nobody else can have it.
+        // Without all layer archives the image cannot be served to peers.
         let made = || Some(Portable::of(store, &image).ok()?.digest);
         let digest = digest_of(&image, &tag).or_else(made)?;
         let platforms = made_for(store, &image, &digest).ok()?;
@@ -91,8 +92,8 @@ fn digest_of(image: &Image, tag: &Reference) -> Option<Digest> {
     image.repo_digests.iter().find(|known| known.name() == tag.name())?.digest().copied()
 }
 
-/// Pins a tag to the digest of the image that goes by it here, and has the image known by that: one that was loaded or built
-/// here gets a manifest that says what it consists of. `None` if there is no such image.
+/// Pins a tag to the digest of the local image with that tag, and records that digest reference. An image that was
+/// loaded or built locally gets a generated manifest. `None` if there is no such image.
 ///
 /// # Errors
 /// If the store cannot be read or written, or the archive of a layer is missing.

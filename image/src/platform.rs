@@ -20,14 +20,14 @@ pub struct PlatformError {
 }
 
 impl PlatformError {
-    /// What kind of failure this is: whoever wrote the text has to write another.
+    /// The kind of failure: always a bad argument.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::BadArgument
     }
 }
 
-/// An operating system and a processor.
+/// An operating system and a CPU architecture.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Platform {
     /// Operating system, in Go's words: `linux`.

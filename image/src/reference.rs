@@ -64,7 +64,7 @@ pub enum ReferenceError {
 }
 
 impl ReferenceError {
-    /// What kind of failure this is: whoever wrote the text has to write another.
+    /// The kind of failure: always a bad argument.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::BadArgument
@@ -298,7 +298,12 @@ fn check_path_component(component: &[u8]) -> Result<(), &'static str> {
     let joined = component
         .split(is_word)
         .all(|joint| matches!(joint, b"" | b"." | b"_" | b"__") || joint.iter().all(|b| *b == b'-'));
-    if outer && joined { Ok(()) } else { Err("the signs . _ - of a repository name stand between letters or digits") }
+    if outer && joined {
+        Ok(())
+    } else {
+        Err("the separators . _ - in a repository name must be between letters or \
+                         digits")
+    }
 }
 
 fn check_tag(text: &str, tag: &str) -> Result<(), ReferenceError> {

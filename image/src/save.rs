@@ -1,7 +1,7 @@
-//! Saving: images into an archive that docker, containerd, podman and skopeo load.
+//! `save`: writes images to a tar archive that docker, containerd, podman and skopeo can load.
 //!
-//! It is what `docker save` has written since version 25: OCI's layout with docker's `manifest.json` beside it. Layers go
-//! into it as they are kept here, compressed or not, and are verified on the way.
+//! The format is that of `docker save` since version 25: an OCI layout plus Docker's `manifest.json`. Layers are
+//! written as stored, compressed or not, and are verified while being copied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -43,7 +43,7 @@ impl SaveError {
     }
 }
 
-/// An image to save, which nobody removes meanwhile.
+/// An image to save, with a lease that prevents its removal.
 #[derive(Debug)]
 pub struct SavedImage {
     /// The image.
@@ -54,8 +54,8 @@ pub struct SavedImage {
 }
 
 impl SavedImage {
-    /// What a word of `save` stands for: an image by its name, all of a repository if there is no tag, or one by its id,
-    /// which gets no name.
+    /// Resolves one argument of `save`: an image name, a repository without a tag (all its images), or an id (saved
+    /// without a name).
     ///
     /// # Errors
     /// As [`ImageStore::resolve`].
@@ -77,10 +77,10 @@ impl SavedImage {
     }
 }
 
-/// Writes the images into an archive. Blocks, and keeps a megabyte in memory, whatever their size.
+/// Writes the images to an archive. Blocks, and buffers one megabyte regardless of their size.
 ///
 /// # Errors
-/// See [`SaveError`]. What was written until then is no archive.
+/// See [`SaveError`]. After an error, the output is not a valid archive.
 pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Result<(), SaveError> {
     let work = store.start_work()?;
     let blobs = images.iter().flat_map(|saved| store.archives_of(&saved.image)).collect();
@@ -143,8 +143,8 @@ fn docker_entry(portable: &Portable, names: &[Reference]) -> Value {
     json!({"Config": blob_name(&portable.config.digest), "RepoTags": names, "Layers": layers})
 }
 
-/// The header of a file that is nobody's and of no time: the same images are the same archive. In front of it stands an
-/// entry with the name where that is too long for a header, as sha512 makes it.
+/// A tar header with zero owner and mtime, so that archives are reproducible. It is preceded by a long-name entry if
+/// the name does not fit, as with sha512 digests.
 pub(crate) fn header(name: &str, kind: EntryType, mode: u32, size: u64) -> io::Result<Vec<u8>> {
     let mut header = Header::new_ustar();
     header.set_entry_type(kind);
@@ -155,11 +155,11 @@ pub(crate) fn header(name: &str, kind: EntryType, mode: u32, size: u64) -> io::R
     header.set_mtime(0);
     let mut archive = Builder::new(Vec::new());
     archive.append_data(&mut header, name, io::empty())?;
-    // Taken out before the archive is ended.
+    // Take the bytes before the builder appends the end-of-archive marker.
     Ok(std::mem::take(archive.get_mut()))
 }
 
-/// How many zeros follow so many bytes.
+/// The number of zero bytes that pad `size` to a whole tar block.
 pub(crate) fn padding(size: u64) -> u64 {
     size.next_multiple_of(BLOCK) - size
 }

@@ -1,4 +1,4 @@
-//! Searching a registry for repositories: docker's API of version 1, which Docker Hub and some others have.
+//! Searches a registry for repositories with Docker's v1 API, which Docker Hub and some others support.
 
 use crate::pull::{PullError, PullOptions};
 use crate::reference::DEFAULT_DOMAIN;
@@ -14,7 +14,7 @@ const DOCKER_HUB_SEARCH: &str = "index.docker.io";
 /// See [`PullError`].
 pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec<Found>, PullError> {
     let (registry, words) = split(term);
-    // Which repository is named has no meaning: the registry is asked, where images of it come from.
+    // The repository is a placeholder: only the registry's endpoints are needed.
     let any = format!("{registry}/library/any").parse().map_err(PullError::Name)?;
     let mut places = options.registries.endpoints(&any).map_err(PullError::Registries)?;
     places.retain(|place| !place.is_mirror);
@@ -27,7 +27,7 @@ pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec
     options.repository_at(&any, places).await?.search(words, limit).await.map_err(PullError::Registry)
 }
 
-/// Docker's rule for what is a registry in front of a slash.
+/// Splits a search term into registry and query, by Docker's rule for registry prefixes.
 fn split(term: &str) -> (&str, &str) {
     let (registry, words) = match term.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (first, rest),

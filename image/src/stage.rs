@@ -1,13 +1,13 @@
-//! From a layer's stream to a layer in the store: copied, hashed and unpacked in one pass.
+//! Stages a layer from a stream: copies, hashes and unpacks it in one pass.
 //!
 //! ```text
 //! stream ─► [copy into a file, hash, decompress, diff id] ─► pieces ─► [write files]
 //! ```
 //!
-//! The archive is unpacked before its digest is known, into a directory that no one sees. Whoever asked for it
-//! compares the digests, and only then blob and layer get their names.
+//! The archive is unpacked into a private directory before its digest is known. The caller verifies the digests, and
+//! only then are blob and layer renamed into the store.
 //!
-//! Called by the pull, by the load, and for images that are made here; always on a thread that may block.
+//! Called by pull, by load, and for locally created images; always on a thread that may block.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -22,7 +22,7 @@ use crate::digest::{Digest, Hasher};
 use crate::store::{ImageStore, IoContext, LayerRecord, StoreError};
 use crate::unpack::{Decoded, PieceReader, UnpackError, decode, pieces, unpack};
 
-/// In parts of so many bytes an [`Incoming::eager`] copy goes to the disk.
+/// An [`Incoming::eager`] copy starts writeback every this many bytes.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// Why a stream did not become a layer.
@@ -32,7 +32,7 @@ pub(crate) enum StageError {
     Read(io::Error),
     /// The image store cannot be written.
     Store(StoreError),
-    /// The stream is not what its name says.
+    /// The stream does not match its digest.
     WrongDigest { expected: Digest, actual: Digest },
     /// The archive was refused or could not be written.
     Unpack(UnpackError),
@@ -55,7 +55,7 @@ pub(crate) struct Incoming<R> {
     expected: Option<Digest>,
     hasher: Hasher,
     received: u64,
-    /// Up to here the copy is on its way to the disk; `None`: it goes there when the kernel likes.
+    /// The offset up to which writeback has been started; `None` leaves writeback to the kernel.
     written_back: Option<u64>,
     consumed: Arc<AtomicU64>,
     failure: Option<StageError>,
@@ -86,7 +86,7 @@ impl<R: Read> Incoming<R> {
         })
     }
 
-    /// For who waits for the disk in the end: that is given the copy while the rest is being hashed and unpacked.
+    /// Starts writeback of the copy while the rest is hashed and unpacked. For callers that sync at the end.
     pub(crate) fn eager(self) -> Self {
         Self { written_back: Some(0), ..self }
     }
@@ -94,7 +94,8 @@ impl<R: Read> Incoming<R> {
     fn keep(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
         let Some((file, path)) = &mut self.copy else { return Ok(()) };
         if let Some(from) = self.written_back.filter(|from| self.received >= from + WRITEBACK_BYTES) {
-            // Linux begins to write what is dirty there, and does not wait (posix_fadvise(2)). Failures are the sync's to tell.
+            // Linux starts writeback of the dirty range without waiting (posix_fadvise(2)). The later sync reports any
+            // failure.
             fadvise(&*file, from, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed).ok();
             self.written_back = Some(from + WRITEBACK_BYTES);
         }
@@ -122,7 +123,7 @@ impl<R: Read> Read for Incoming<R> {
     }
 }
 
-/// A layer that was unpacked and has no name yet.
+/// An unpacked layer that is not yet installed in the store.
 #[derive(Debug)]
 pub(crate) struct Staged {
     /// The digest of the stream as it came.
@@ -135,11 +136,11 @@ pub(crate) struct Staged {
     copy: Option<PathBuf>,
 }
 
-/// Unpacks a stream into a directory that is made anew. Of several things that went wrong the one that explains the
-/// others is returned: disk, then digest, then compression, then archive.
+/// Unpacks a stream into a freshly created directory. If several things fail, the root cause is returned, in this
+/// order: disk, digest, compression, archive.
 pub(crate) fn stage(incoming: &mut Incoming<impl Read>, directory: &Path) -> Result<Staged, StageError> {
     let root = directory.join("diff");
-    // A damaged blob on disk may have left its half.
+    // An earlier attempt with a damaged blob may have left a partial tree.
     if directory.exists() {
         fs::remove_dir_all(directory).during("remove", directory)?;
     }
@@ -149,13 +150,13 @@ pub(crate) fn stage(incoming: &mut Incoming<impl Read>, directory: &Path) -> Res
         let root = &root;
         let unpacking = std::thread::Builder::new().spawn_scoped(scope, move || unpack_pieces(reader, root));
         let unpacking = unpacking.during("start a thread for", root)?;
-        // A plain archive is called by the digest of the stream, if that is of the right kind.
+        // An uncompressed archive's diff id is the stream's digest, if that is sha256.
         let by_another = incoming.expected.is_some_and(|expected| !expected.is_sha256());
         let decoded = decode(&mut *incoming, &sender, by_another);
         drop(sender);
         Ok::<_, StoreError>((decoded, unpacking.join()))
     })?;
-    // What follows the compressed data belongs to the digest all the same.
+    // Trailing bytes after the compressed data still count towards the digest.
     let drained = io::copy(incoming, &mut io::sink());
     if let Some(failure) = incoming.failure.take() {
         return Err(failure);
@@ -176,13 +177,13 @@ pub(crate) fn stage(incoming: &mut Incoming<impl Read>, directory: &Path) -> Res
     Ok(Staged { blob, diff_id, size, directory: directory.to_owned(), copy })
 }
 
-/// The reader is dropped where unpacking ends, so that whoever fills it notices.
+/// The reader is dropped when unpacking ends, so that the sender notices.
 fn unpack_pieces(reader: PieceReader, root: &Path) -> Result<u64, UnpackError> {
     unpack(reader, root)
 }
 
 impl Staged {
-    /// Gives blob and layer their names. The caller holds the layer's lock.
+    /// Moves blob and layer into the store. The caller holds the layer's lock.
     pub(crate) fn install(&self, store: &ImageStore) -> Result<(), StoreError> {
         if let Some(copy) = &self.copy {
             store.adopt_blob(&self.blob, copy, false)?;
@@ -198,8 +199,8 @@ impl Staged {
         store.install_layer(&self.directory, record)
     }
 
-    /// As [`Staged::install`], for who has no lock. Waits for others who are getting the layer; where they did, nothing is
-    /// taken but an archive that is missing.
+    /// As [`Staged::install`], but takes the layer's lock, waiting for concurrent fetches. If the layer exists by then,
+    /// only a missing archive is added.
     pub(crate) fn install_if_missing(&self, store: &ImageStore) -> Result<(), StoreError> {
         let _lock = store.lock_layer(&self.diff_id)?;
         if !store.has_layer(&self.diff_id)? {

@@ -1,5 +1,5 @@
-//! Makes a node's overlay data plane as the file INTENT says (JSON), takes it away again, and so often:
-//! `apply ROOT RUN_ROOT INTENT TIMES`. Needs root; keeps to the network namespace it is started in.
+//! Sets up a node's overlay data plane from the JSON file INTENT and tears it down, TIMES times: `apply ROOT RUN_ROOT
+//! INTENT TIMES`. Needs root; stays within the network namespace it is started in.
 #![allow(clippy::disallowed_methods, reason = "a program of its own")]
 
 use std::error::Error;

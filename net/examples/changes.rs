@@ -1,5 +1,5 @@
-//! What it costs a node to learn of a backend more or less, and of a service more, among so many services with ten backends
-//! each: netlink messages and time, the medians of some changes. Needs root; keeps to a network namespace of its own.
+//! Benchmarks adding or removing a backend, and adding a service, on a node with a given number of services of ten
+//! backends each: median netlink messages and time. Needs root; runs in its own network namespace.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "a program of its own")]
 
 use std::error::Error;

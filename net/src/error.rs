@@ -1,4 +1,4 @@
-//! Everything that can go wrong in this crate, one variant per failed operation.
+//! The crate's error type, with one variant per failed operation.
 //!
 //! Returned by every public function; messages name the thing and, where there is one, the remedy.
 
@@ -82,7 +82,7 @@ pub enum Error {
         /// What does not fit.
         reason: String,
     },
-    /// What a network was to be is nothing that it can be.
+    /// The network's options are invalid.
     #[error("invalid options of network {network}: {reason}")]
     InvalidOption {
         /// The network's name.
@@ -112,7 +112,7 @@ pub enum Error {
         reason: String,
     },
     /// The MAC address asked for is another container's.
-    #[error("MAC address {mac} cannot be used on network {network}: container {container} has it; take another")]
+    #[error("MAC address {mac} cannot be used on network {network}: container {container} has it; choose another")]
     MacTaken {
         /// The address asked for.
         mac: crate::model::ids::MacAddress,
@@ -130,7 +130,10 @@ pub enum Error {
         reason: String,
     },
     /// An encrypted overlay on a kernel without IPsec.
-    #[error("network {name} is encrypted, and this node's kernel does no IPsec: it needs esp4, xfrm_user and AES-GCM")]
+    #[error(
+        "network {name} is encrypted, but this node's kernel lacks IPsec support: it needs esp4, xfrm_user and \
+             AES-GCM"
+    )]
     EncryptionUnsupported {
         /// The overlay's name.
         name: String,
@@ -170,8 +173,8 @@ pub enum Error {
     },
     /// The port is one of those that only root has.
     #[error(
-        "cannot publish port {port}: an ordinary user has those from net.ipv4.ip_unprivileged_port_start (1024) on: choose \
-         one of them, or run skep as root"
+        "cannot publish port {port}: ports below net.ipv4.ip_unprivileged_port_start (1024) need root: choose a \
+         higher one, or run skep as root"
     )]
     PortPrivileged {
         /// Port asked for.
@@ -181,21 +184,19 @@ pub enum Error {
         source: io::Error,
     },
     /// An ordinary user publishes a port of SCTP.
-    #[error(
-        "cannot publish port {port}/sctp: an ordinary user can publish ports of tcp and udp; run skep as root for it"
-    )]
+    #[error("cannot publish port {port}/sctp: rootless mode supports only tcp and udp; run skep as root")]
     SctpPublished {
         /// Port in the container.
         port: u16,
     },
-    /// Nothing leads an ordinary user's containers out.
+    /// No rootless networking helper is installed.
     #[error(
-        "containers of an ordinary user reach the network by pasta or slirp4netns, and neither is installed: install the \
-         package passt or slirp4netns, or use --network none or --network host"
+        "rootless containers need pasta or slirp4netns for networking, and neither is installed: install the package \
+         passt or slirp4netns, or use --network none or --network host"
     )]
     NoUplink,
-    /// What leads an ordinary user's containers out does not.
-    #[error("{program} does not lead containers to the network: {reason}")]
+    /// The rootless networking helper failed.
+    #[error("{program} failed to connect containers to the network: {reason}")]
     Uplink {
         /// Its name.
         program: &'static str,
@@ -217,10 +218,10 @@ pub enum Error {
         /// Protocol of the port.
         protocol: PortProtocol,
     },
-    /// Somebody else does not come to an end.
+    /// Another process has held the network lock for too long.
     #[error(
-        "{holder} has been changing this machine's networks for more than {seconds} seconds: if it is stopped, have it go on \
-         (kill -CONT) or end it, and try again"
+        "{holder} has been changing this machine's networks for more than {seconds} seconds: if it is stopped, \
+         resume it (kill -CONT) or kill it, and try again"
     )]
     Busy {
         /// "process 12".
@@ -247,8 +248,8 @@ pub enum Error {
     },
     /// The UDP port of the overlays is taken.
     #[error(
-        "the VXLAN port {port}/udp is taken on this machine by {owner}: end that, or make the swarm with another port \
-         (`swarm init --data-path-port`)"
+        "the VXLAN port {port}/udp is taken on this machine by {owner}: stop that, or create the swarm with another \
+         port (`swarm init --data-path-port`)"
     )]
     VxlanPortTaken {
         /// The port.
@@ -261,8 +262,9 @@ pub enum Error {
     },
     /// Another program has a tunnel with the overlay's identifier.
     #[error(
-        "VXLAN identifier {vni} is taken on this machine by {owner}: the managers give the network another one, unless it was \
-         made with --opt com.docker.network.driver.overlay.vxlanid_list; then remove what has it, or make the network anew"
+        "VXLAN identifier {vni} is taken on this machine by {owner}: the managers give the network another one, \
+         unless it was created with --opt com.docker.network.driver.overlay.vxlanid_list; in that case remove the \
+         conflicting link, or recreate the network"
     )]
     VxlanIdentifierTaken {
         /// The identifier.

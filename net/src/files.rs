@@ -38,12 +38,13 @@ use crate::error::{Error, Result};
 use crate::model::Family;
 use crate::model::ids::{NetworkId, SandboxId};
 
-/// How long somebody waits for one who changes the networks of this machine: even much takes only seconds.
+/// The timeout for the network lock: even large changes take only seconds.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long who has much to do lets others go first: there may always be somebody.
+/// The longest time that a busy lock holder yields to waiters, as there may always be one.
 const COURTESY: Duration = Duration::from_secs(1);
 
-/// Containers come and go by the hundred, and queue by themselves: who changes the balancers waits for one of each queue, not for all.
+/// Containers start and stop by the hundred and wait in their own queues, so a balancer update waits for one container
+/// of each queue, not for all.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Queue {
     Joining,
@@ -85,8 +86,8 @@ impl NetPaths {
         self.run_root.join("dns").join(format!("{network}.json"))
     }
 
-    /// The record file that a resolver asks after that of an overlay: the single containers that this machine has there right
-    /// now, whatever the managers have heard of them.
+    /// The record file that a resolver consults after an overlay's own: this host's current standalone containers on
+    /// it, whether or not the managers know them yet.
     pub fn dns_records_here(&self, network: &NetworkId) -> PathBuf {
         self.run_root.join("dns").join(format!("{network}.here"))
     }
@@ -137,7 +138,7 @@ impl NetPaths {
         self.run_root.join("net/untimed")
     }
 
-    /// There once somebody was told of what keeps containers' traffic back.
+    /// Exists once the user has been warned about what blocks container traffic.
     pub(crate) fn warned(&self) -> PathBuf {
         self.run_root.join("net/warned")
     }
@@ -162,49 +163,49 @@ impl NetPaths {
         })
     }
 
-    /// Keeps others from changing sandboxes, node and kernel.
+    /// Takes the lock for changing sandboxes, the node record and the kernel.
     ///
     /// # Errors
-    /// [`Error::Busy`]: whoever does so has stopped half way, and would hold up every container.
+    /// [`Error::Busy`]: the holder is stuck, and would block every container.
     pub(crate) fn hold(&self) -> Result<FileLock> {
         self.hold_within(PATIENCE)
     }
 
-    /// The same after those who are in a queue already.
+    /// Takes the lock after waiting in a queue.
     pub(crate) fn hold_after(&self, queue: Queue) -> Result<(FileLock, Option<FileLock>)> {
         let queue = self.queue(queue);
-        // The queue only orders: where it does not move, the lock itself names who is in the way.
+        // The queue only orders waiters: if it is stuck, the lock's own error names the holder.
         let place = FileLock::exclusive_within(&queue, PATIENCE / 2, is_stuck(&queue)).unwrap_or_default();
         let held = self.hold()?;
         begin_turn(&queue);
         Ok((held, place))
     }
 
-    /// When one of a queue has last had its turn.
+    /// When a member of the queue last acquired the lock.
     pub(crate) fn last_turn_in(&self, queue: Queue) -> Option<SystemTime> {
         last_turn(&self.queue(queue))
     }
 
-    /// As [`Self::hold`], unless somebody does so now.
+    /// As [`Self::hold`], but returns `None` if the lock is taken.
     pub(crate) fn hold_if_free(&self) -> Result<Option<FileLock>> {
         let path = self.lock();
         Ok(FileLock::attempt(&path)?.inspect(|_| begin_turn(&path)))
     }
 
-    /// Whether the lock stays with one for longer than anybody should wait who can do without it.
+    /// Whether the lock is held for longer than a caller that can do without it should wait.
     pub(crate) fn is_held_up(&self) -> bool {
         self.hold_within(PATIENCE / 10).is_err()
     }
 
-    /// Lets those who wait go first. For who has just given the lock back and wants it again: he would have it before they are
-    /// awake.
+    /// Lets waiters go first. For a caller that has just released the lock and would otherwise retake it before they
+    /// wake.
     pub(crate) fn give_way(&self) {
         self.give_way_within(COURTESY);
     }
 
     fn give_way_within(&self, courtesy: Duration) {
         if let Err(failure) = FileLock::existing_within(&self.waiting(), courtesy) {
-            tracing::debug!(%failure, "whether somebody waits is not known");
+            tracing::debug!(%failure, "cannot check for lock waiters");
         }
     }
 
@@ -221,13 +222,13 @@ impl NetPaths {
     }
 }
 
-/// Tells those who wait that the lock has gone on to the next: that changes the time of its file.
+/// Signals to waiters that the lock has a new holder, by updating the file's mtime.
 fn begin_turn(lock: &Path) {
     fs::write(lock, []).ok();
 }
 
-/// Tells whether nobody has had his turn since it was asked last. Many who take turns may need long together, and none of them has
-/// stopped.
+/// Returns a check for whether the lock has had no new holder since the last check. A long wait for many successive
+/// holders does not count as stuck.
 fn is_stuck(lock: &Path) -> impl FnMut() -> bool {
     let mut known = last_turn(lock);
     move || {
@@ -245,12 +246,12 @@ pub(crate) fn store<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     replace(path, value, Durability::Durable)
 }
 
-/// The same for a file below the run root, which says nothing any more after a reboot.
+/// The same without syncing, for files below the run root, which do not survive a reboot.
 pub(crate) fn store_volatile<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     replace(path, value, Durability::Volatile)
 }
 
-/// The same, unless the file says so already.
+/// The same, unless the file already has this content.
 pub(crate) fn store_news<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     make_parent(path)?;
     Ok(files::store_news(path, value, Durability::Volatile)?)

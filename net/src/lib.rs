@@ -1,6 +1,6 @@
 //! Networks of skep: plan, observe, diff, apply; addresses, load balancing, DNS records.
 //!
-//! The way of every change, first set-up, repair and teardown alike:
+//! Every change, whether setup, repair or teardown, follows the same reconcile pipeline:
 //!
 //! ```text
 //! intent ─validate→ resolve ─plan→ Plan ─┐

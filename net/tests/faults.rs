@@ -1,4 +1,4 @@
-//! Callers that are killed, and callers that come all at once.
+//! Tests with killed callers and concurrent callers.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
 

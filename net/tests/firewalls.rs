@@ -1,4 +1,5 @@
-//! Firewalls that are no nftables chain of their own: they have to be asked, or their owner has. And those that take all rules away.
+//! Tests of coexistence with other firewalls: those that are not a separate nftables chain and must be configured, by
+//! skep or by the administrator, and those that flush all rules.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
 

@@ -1,4 +1,4 @@
-//! What docker's options say of how a bridge network and the world reach each other.
+//! Tests of Docker's bridge options that control traffic between a network and the outside.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
 
@@ -143,15 +143,15 @@ fn options_that_keep_something_out_are_kept_or_refused() {
         assert_eq!(connect_web(&machine, "near", None).ports[0].host_ip, Ipv4Addr::LOCALHOST);
         assert_eq!(create("named", "bridge.name", "br-mine").unwrap().bridge.as_deref(), Some("br-mine"));
         for (option, value, reason) in [
-            ("bridge.gateway_mode_ipv4", "isolated", "gateway_mode_ipv4=isolated is for networks that are made with"),
-            ("bridge.gateway_mode_ipv6", "bridged", "is none of nat, nat-unprotected, routed and isolated"),
+            ("bridge.gateway_mode_ipv4", "isolated", "gateway_mode_ipv4=isolated requires a network created with"),
+            ("bridge.gateway_mode_ipv6", "bridged", "must be nat, nat-unprotected, routed or isolated"),
             ("bridge.name", "lo", "bridge lo is there already"),
-            ("bridge.host_binding_ipv4", "here", "is no IPv4 address"),
-            ("host_ipv6", "192.0.2.1", "is no IPv6 address"),
+            ("bridge.host_binding_ipv4", "here", "is not an IPv4 address"),
+            ("host_ipv6", "192.0.2.1", "is not an IPv6 address"),
             ("bridge.enable_icc", "perhaps", "is neither true nor false"),
-            ("bridge.trusted_host_interfaces", "eth0 eth1", "names no links"),
-            ("container_iface_prefix", "a/b", "begins no name of a link"),
-            ("bridge.name", "br%d", "is no name for a link"),
+            ("bridge.trusted_host_interfaces", "eth0 eth1", "is not a colon-separated list of interface names"),
+            ("container_iface_prefix", "a/b", "is not a valid interface name prefix"),
+            ("bridge.name", "br%d", "is not a valid interface name"),
             ("enable_ipv6", "true", "use --ipv6"),
             ("windowsshim.dnssuffix", "x", "windowsshim.dnssuffix=x is not supported"),
         ] {

@@ -1,4 +1,4 @@
-//! Containers that may do anything to their own network, and what they can do to others on a bridge.
+//! Anti-spoofing tests: what a container with full control of its own network stack can do to others on a bridge.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
 
@@ -191,7 +191,7 @@ fn a_kernel_without_rules_for_bridges_is_told_of() {
         assert_eq!(listener.hear(), "stolen");
         let told = |repair| {
             let findings = machine.net.examine(repair).unwrap();
-            findings.iter().any(|finding| finding.problem.contains("can take the addresses of others"))
+            findings.iter().any(|finding| finding.problem.contains("can spoof the addresses of others"))
         };
         assert!(told(false));
         // It may have the rules by now.

@@ -1,5 +1,4 @@
-//! Why an operation on a container, a volume or their records failed, in docker's words where
-//! docker has words.
+//! Errors of operations on containers, volumes and their records, with Docker's messages where Docker has one.
 
 use std::io;
 use std::path::PathBuf;
@@ -30,7 +29,7 @@ pub enum Error {
     NameConflict {
         /// The name asked for.
         name: String,
-        /// Who has it.
+        /// The container that has the name.
         id: String,
     },
     /// The name has characters that are not allowed.
@@ -125,10 +124,10 @@ pub enum Error {
     /// The host cannot run containers.
     #[error(transparent)]
     Kernel(Box<KernelError>),
-    /// The process behind `exec` ended without a word.
-    #[error("the program in container {0} was lost: the process that minded it was killed")]
+    /// The process that supervises an `exec` died without reporting a status.
+    #[error("the exec process in container {0} was lost: its supervisor was killed")]
     ExecLost(String),
-    /// The shim ended without a word.
+    /// The shim died without reporting a status.
     #[error("the shim of container {0} was killed: see `skep inspect {0}`, then start it again")]
     ShimLost(String),
     /// The shim lives, and has closed the connection.
@@ -160,14 +159,15 @@ pub enum Error {
     },
     /// The kernel has no user namespaces for the user.
     #[error(
-        "an ordinary user can have no containers here, as the kernel gives him no user namespace: run skep as root, or have \
-         root run `sysctl -w user.max_user_namespaces=15000`, on some machines `kernel.unprivileged_userns_clone=1`, too"
+        "cannot run rootless containers: the kernel does not allow unprivileged user namespaces; run skep as root, \
+         or have root run `sysctl -w user.max_user_namespaces=15000`, on some machines \
+         `kernel.unprivileged_userns_clone=1`, too"
     )]
     NoUserNamespaces(#[source] io::Error),
-    /// The user has no rights in his user namespace.
+    /// The user has no capabilities in the new user namespace.
     #[error(
-        "an ordinary user can have no containers here, as he has no rights in his user namespace: run skep as root, or, where \
-         AppArmor takes them, have root run `sysctl -w kernel.apparmor_restrict_unprivileged_userns=0`"
+        "cannot run rootless containers: the user has no capabilities in a new user namespace; run skep as root, or, \
+         if AppArmor restricts them, have root run `sysctl -w kernel.apparmor_restrict_unprivileged_userns=0`"
     )]
     ConfinedUserNamespaces(#[source] io::Error),
     /// Not a signal.
@@ -190,7 +190,7 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    /// Nobody is where the log is to go.
+    /// The log driver cannot reach its destination.
     #[error("failed to create task for container: failed to initialize logging driver: {0}")]
     LogDriver(String),
     /// The log driver keeps nothing that could be read.

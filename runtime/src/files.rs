@@ -1,4 +1,4 @@
-//! The common ground floor's files, failing with this crate's [`Error`].
+//! Wrappers of `skep_common`'s file helpers that return this crate's [`Error`].
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,4 @@
-//! Reading what others still write: a container's log, the machine's events.
+//! The `Follow` trait for tailing a source that is still being written: a container's log or the host's events.
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::error::{Error, Result};
 
-/// How long a follower waits at most before it looks again: the end of a shim that was killed changes no file.
+/// The longest a follower waits before polling again: a killed shim changes no file.
 pub const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// What there is to be read.
@@ -33,12 +33,12 @@ pub trait Follow {
     /// A file cannot be read.
     fn try_next(&mut self) -> Result<Read<Self::Entry>>;
 
-    /// The bytes of an entry, for whoever keeps some of them; nothing where all are short.
+    /// The size of an entry in bytes, for callers that buffer entries; zero if all are short.
     fn length(_: &Self::Entry) -> usize {
         0
     }
 
-    /// Readable when there may be more to read; `None` where there is only looking again.
+    /// Readable when there may be more to read; `None` if the caller has to poll.
     fn changes(&self) -> Option<BorrowedFd<'_>>;
 
     /// How long to wait at most before the next look.

@@ -1,8 +1,7 @@
-//! What a shim works from: launch.json, made anew by every start, lost at reboot.
+//! launch.json, the shim's configuration: rewritten by every start and lost at reboot.
 //!
-//! Written by the starter, read by the shim (at its start and at every restart), by `exec` and by
-//! whoever cleans up after a killed shim. Invariant: it is on disk before the kernel holds
-//! anything for the container but its network.
+//! Written by the starting process, read by the shim (at its start and at every restart), by `exec` and by the cleanup
+//! after a killed shim. Invariant: it is on disk before the kernel holds anything for the container but its network.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +37,7 @@ pub(crate) struct Launch {
     /// It was read from sandbox.json: the container's shim is of the first release, and reads that file.
     #[serde(skip)]
     pub(crate) is_legacy: bool,
-    /// It is one of the swarm's.
+    /// Whether it is a swarm task.
     #[serde(default)]
     pub(crate) is_task: bool,
     pub(crate) stdin_open: bool,
@@ -53,13 +52,14 @@ pub(crate) struct Launch {
     /// The name server at 127.0.0.11, for networks whose containers have names.
     #[serde(default)]
     pub(crate) dns: Option<DnsSettings>,
-    /// The resolv.conf that it was given without one: the machine's may be another by the time that it gets one.
+    /// The resolv.conf it was given without the embedded DNS server: the host's file may have changed by the time it
+    /// gets that server.
     #[serde(default)]
     pub(crate) resolv_conf: Option<String>,
     /// Published ports, as they are on the host.
     #[serde(default)]
     pub(crate) ports: Vec<HostPort>,
-    /// Those of them to which nobody is passed on who comes over IPv6.
+    /// The published ports that do not forward IPv6 connections.
     #[serde(default)]
     pub(crate) ipv4_ports: Vec<HostPort>,
 }
@@ -114,7 +114,7 @@ impl Launch {
 pub(crate) struct DnsSettings {
     /// Record files of its networks.
     pub(crate) record_files: Vec<PathBuf>,
-    /// Who is asked for other names; empty with `host_servers` false is nobody.
+    /// Upstream servers for other names; none if this is empty and `host_servers` is false.
     pub(crate) servers: Vec<SocketAddr>,
     /// Ask those in the host's resolv.conf.
     pub(crate) host_servers: bool,

@@ -1,4 +1,4 @@
-//! Containers of skep on one machine: made, started, watched over, spoken to, removed.
+//! The container runtime of one host: creates, starts, supervises, attaches to and removes containers.
 //!
 //! ```text
 //! cli, swarm executor ──→ Runtime ── create ─→ files below ROOT and RUN_ROOT
@@ -12,13 +12,13 @@
 //! talks to the one shim of the container. See [`Roots`] for what is where, and `heal` for what
 //! happens after a kill.
 //!
-//! What `cli` and its engine use is named at this level, in [`config`], in [`state`] and in [`rootless`]. [`kernel`] is public
-//! for who wants a container without records or shim, as the kernel's own tests do.
+//! What `cli` and its engine use is exported at this level, in [`config`], in [`state`] and in [`rootless`]. [`kernel`]
+//! is public for callers that want a container without records or shim, such as its own tests.
 //!
 //! Invariants:
 //! - **One writer for each file**, and no file is edited in place.
-//! - **A container that is said to run has a living shim**; what has not is healed by the next
-//!   command that looks.
+//! - **A container recorded as running has a live shim**; one that has not is repaired by the next command that reads
+//!   it.
 //! - **A process that touches a container has one thread.**
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]

@@ -1,4 +1,4 @@
-//! Hidden commands: what this program does when it has executed itself.
+//! Dispatches the hidden commands that this program runs when it re-executes itself.
 //!
 //! | argument | started by | does |
 //! |---|---|---|
@@ -30,7 +30,7 @@ use crate::{rootless, shim};
     reason = "hidden commands are arguments of this process, before any other is read"
 )]
 pub fn dispatch() -> Option<i32> {
-    // Where that cannot be done, those who stay for long close them all the same.
+    // If this fails, the long-lived helpers still close them.
     sys::set_close_on_exec_from(3).ok();
     sys::heed_children();
     let mut arguments = std::env::args_os();

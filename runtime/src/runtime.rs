@@ -1,4 +1,4 @@
-//! The front door: one node's containers, and how they are found.
+//! `Runtime`, the entry point of this crate: opens a node's state and looks up containers by name or ID.
 //!
 //! Held by `cli` and by the swarm's executor. Every method blocks and may be called from many
 //! processes at once; what changes a container holds its lock.
@@ -38,7 +38,7 @@ pub struct Runtime {
     pub(crate) known: Arc<Known>,
 }
 
-/// What this process has read about the containers and the host.
+/// This process's cache of the containers and of host facts.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     pub(crate) containers: Cache<Kept>,
@@ -48,8 +48,8 @@ pub(crate) struct Known {
 }
 
 impl Known {
-    /// The host's hierarchies of cgroups. The kernel's table of mounts, in which they are looked for, is as long as there are
-    /// containers: who asks for many of them again and again would read it each time.
+    /// The host's cgroup hierarchies. Cached because they come from mountinfo, which grows with the number of
+    /// containers.
     pub(crate) fn hierarchies(&self) -> Result<Vec<Hierarchy>> {
         if let Some(known) = self.hierarchies.get() {
             return Ok(known.clone());
@@ -72,7 +72,7 @@ impl Runtime {
     pub fn open(roots: Roots) -> Result<Self> {
         let runtime = Self::open_existing(roots)?;
         for (name, error) in runtime.recover()? {
-            tracing::warn!(container.name = %name, error = %DisplayChain(&error), "not started after a reboot");
+            tracing::warn!(container.name = %name, error = %DisplayChain(&error), "cannot start the container after a reboot");
         }
         Ok(runtime)
     }
@@ -219,7 +219,9 @@ impl Runtime {
         for id in self.ids()?.iter() {
             match files::load(&self.paths(id).record()) {
                 Ok(record) => records.extend(record),
-                Err(error) => tracing::warn!(container.id = %id, %error, "container left out"),
+                Err(error) => {
+                    tracing::warn!(container.id = %id, %error, "skipping a container whose record cannot be read")
+                }
             }
         }
         Ok(records)
@@ -236,14 +238,15 @@ impl Runtime {
         Ok(state.map(|state| self.with_health(id, state)))
     }
 
-    /// What the last probes have said is in memory only: there are too many to write each to a disk.
+    /// Adds the latest health probe results, which are only kept in the run root: there are too many to write each to
+    /// disk.
     pub(crate) fn with_health(&self, id: &str, state: ContainerState) -> ContainerState {
         let said =
             if state.health.is_some() { files::load(&self.paths(id).health()).unwrap_or_default() } else { None };
         ContainerState { health: said.or(state.health), ..state }
     }
 
-    /// The lock that whoever changes the container holds.
+    /// Takes the lock that is needed to change the container.
     pub(crate) fn lock(&self, id: &str) -> Result<FileLock> {
         let path = self.paths(id).lock();
         match FileLock::existing_within(&path, LOCK_PATIENCE) {
@@ -254,12 +257,12 @@ impl Runtime {
         }
     }
 
-    /// Whose a name is, if the container is there (or being made).
+    /// The container that has this name, if it exists (or is being created).
     pub(crate) fn name_owner(&self, name: &str) -> Option<String> {
         self.name_holder(name).filter(|id| self.goes_by(id, name))
     }
 
-    /// For whom a name is reserved, if the container is there (or being made).
+    /// The container that a name is reserved for, if it exists (or is being created).
     fn name_holder(&self, name: &str) -> Option<String> {
         let target = fs::read_link(self.roots.names().join(name)).ok()?;
         let id = target.to_str().filter(|id| names::is_id(id))?;
@@ -282,14 +285,15 @@ impl Runtime {
         if !names::is_object_name(name) {
             return Err(Error::InvalidName(name.to_owned()));
         }
-        // Who was making or removing its holder may have been killed. Before the lock, which healing takes to give the name back.
+        // The process creating or removing the name's holder may have been killed. Done before taking the lock, which
+        // recovery needs to release the name.
         if let Some(holder) = self.name_holder(name).filter(|holder| !self.paths(holder).record().exists()) {
             self.heal_one(&holder)?;
         }
         let _lock = FileLock::exclusive(&self.roots.names().join(".lock"))?;
         let path = self.roots.names().join(name);
         if let Some(owner) = self.name_holder(name).filter(|owner| owner != id) {
-            // What a rename that was killed has left is free; one that is at work holds the lock.
+            // A reservation left by a killed rename is free; a rename in progress holds the lock.
             let left = !self.goes_by(&owner, name) && FileLock::attempt_existing(&self.paths(&owner).lock())?.is_some();
             if !left {
                 return Err(Error::NameConflict { name: name.to_owned(), id: owner });

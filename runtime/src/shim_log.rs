@@ -1,6 +1,6 @@
-//! What those have to say who mind containers: they have no terminal, and nobody to answer.
+//! The log file of shims and other background helpers, which have no terminal or caller to report to.
 //!
-//! One file for the machine, ROOT/shims.log, to which each appends whole lines. It begins anew when it has grown.
+//! One file for the host, ROOT/shims.log, to which each appends whole lines. It is rotated when it grows too large.
 
 use std::fmt::{self, Write as _};
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use crate::kernel::process;
 /// Bytes from which on the file is kept as `shims.log.old`, and a new one begun.
 const FULL: u64 = 1 << 20;
 
-/// Has warnings and errors written there, from here on. Where that cannot be done, they are lost.
+/// Sends this process's warnings and errors to the file from now on. If it cannot be opened, they are lost.
 pub(crate) fn keep(root: &Path) {
     let path = root.join("shims.log");
     if fs::metadata(&path).is_ok_and(|file| file.len() > FULL) {
@@ -27,7 +27,7 @@ pub(crate) fn keep(root: &Path) {
     tracing::subscriber::set_global_default(Book { file, owner: std::process::id() }).ok();
 }
 
-/// Writes events and knows no spans: room for those would be a quarter of a shim's memory.
+/// A tracing subscriber that writes events and ignores spans, which would take a quarter of a shim's memory.
 struct Book {
     file: File,
     /// Copies of this process go into containers, where its descriptors are closed and their numbers given to others.
@@ -54,7 +54,7 @@ impl Subscriber for Book {
                 name => write!(line, " {name}={value:?}"),
             };
         });
-        // What images and containers have a part in begins no line, and tells no terminal anything.
+        // Text from images and containers must not inject log lines or terminal escape sequences.
         let line = line.replace(char::is_control, " ") + "\n";
         (&self.file).write_all(line.as_bytes()).ok();
     }

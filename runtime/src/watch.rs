@@ -13,8 +13,8 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use crate::error::{Error, Result};
 use crate::runtime::Runtime;
 
-/// Followers of one process that are told of changes; others look from time to time. On many machines a user has 128
-/// instances, for all programs.
+/// Maximum number of followers in one process that use inotify; others poll. On many hosts a user has 128 instances for
+/// all programs.
 const FOLLOWERS_MAX: usize = 32;
 static FOLLOWERS: Places = Places(AtomicUsize::new(0));
 
@@ -25,11 +25,11 @@ pub(crate) struct Watch {
     _place: Option<Place>,
 }
 
-/// How many places are taken.
+/// Counts the permits in use.
 #[derive(Debug)]
 struct Places(AtomicUsize);
 
-/// One of them, until it is dropped.
+/// One permit, released on drop.
 #[derive(Debug)]
 struct Place(&'static Places);
 
@@ -48,14 +48,14 @@ impl Drop for Place {
 }
 
 impl Watch {
-    /// Watches the files in a directory for somebody who may follow them for long; `None` where there are many already, or
-    /// the kernel has no instance left.
+    /// Watches the files in a directory for a long-lived follower; `None` if there are too many already, or the kernel
+    /// has no instance left.
     pub(crate) fn for_follower(directory: &Path) -> Option<Self> {
         let place = FOLLOWERS.take(FOLLOWERS_MAX)?;
         match Self::new(directory) {
             Ok(watch) => Some(Self { _place: Some(place), ..watch }),
             Err(error) => {
-                tracing::debug!(directory = %directory.display(), %error, "looked at from time to time only");
+                tracing::debug!(directory = %directory.display(), %error, "cannot watch the directory, falling back to polling");
                 None
             }
         }

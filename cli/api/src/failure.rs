@@ -1,4 +1,4 @@
-//! Errors as docker's clients read them: a status, and a message in JSON.
+//! API errors in Docker's format: an HTTP status and a JSON message.
 
 use axum::Json;
 use axum::extract::rejection::{JsonRejection, QueryRejection};
@@ -11,7 +11,7 @@ use skep_engine::error::chain_of;
 /// Result of a handler.
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
-/// Why a request was not done.
+/// Why a request failed.
 #[derive(Debug)]
 pub(crate) struct Failure {
     status: StatusCode,
@@ -23,12 +23,12 @@ impl Failure {
         Self { status, message: message.into() }
     }
 
-    /// The request says something that cannot be.
+    /// The request is invalid (400).
     pub(crate) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// In words, for where the status has been sent already.
+    /// The message alone, for when the status has already been sent.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
@@ -83,7 +83,7 @@ impl IntoResponse for Failure {
     }
 }
 
-/// What docker says of every address that it does not know.
+/// Docker's response for an unknown route.
 pub(crate) async fn no_such_page() -> Failure {
     Failure::new(StatusCode::NOT_FOUND, "page not found")
 }

@@ -1,5 +1,5 @@
-//! Both of a program's outputs in one stream: each piece has a header of eight bytes, the first of which says whose it is,
-//! and the last four how long it is.
+//! Docker's stdout/stderr multiplexing (`stdcopy`): each frame has an 8-byte header, with the stream in the first byte
+//! and the length in the last four.
 //!
 //! <https://docs.docker.com/reference/api/engine/version/v1.50/#tag/Container/operation/ContainerAttach>
 
@@ -7,15 +7,15 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::version::Version;
 
-/// The type of a stream as it is; of old, of all streams.
+/// The content type of an unframed stream and, in older API versions, of all streams.
 pub(crate) const RAW_STREAM: &str = "application/vnd.docker.raw-stream";
 
-/// Which output a piece is of.
+/// The stream that a frame belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Channel {
     Stdout = 1,
     Stderr = 2,
-    /// Of no program: why there is no more of it. Clients end with it.
+    /// An error from the daemon, not process output. Clients stop reading after it.
     Failure = 3,
 }
 
@@ -46,7 +46,7 @@ impl Framing {
             return Bytes::copy_from_slice(piece);
         }
         let mut framed = BytesMut::with_capacity(piece.len() + 8);
-        // Nobody reads or writes 4 GiB at once.
+        // A single read or write is never 4 GiB long.
         let length = u32::try_from(piece.len()).unwrap_or(u32::MAX);
         framed.put_u8(channel as u8);
         framed.put_bytes(0, 3);

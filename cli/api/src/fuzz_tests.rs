@@ -1,6 +1,7 @@
-//! Bodies as nobody should send them: sound ones, spoiled in some places. `make fuzz` shows many more.
+//! Fuzz tests for request bodies: valid bodies with random mutations. `make fuzz` runs many more cases.
 //!
-//! Each is done or refused. What has failed once is kept in `proptest-regressions`, and tried first from then on.
+//! Each request must succeed or be rejected. Failing cases are saved in `proptest-regressions` and run first from then
+//! on.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,8 +1,8 @@
-//! A connection that becomes the two ways to and from a program: after the answer's head, no more HTTP.
+//! HTTP connection hijacking: after the response headers, the connection carries a process's raw input and output.
 //!
-//! As with docker, it does so whether or not the client asks for an upgrade: who does is answered 101, others are answered
-//! 200, and all type what they have to say behind their request. The latter is no HTTP, so the server that has the
-//! connection is told to let go of it ([`Claim`]).
+//! As in Docker, this happens whether or not the client requests an upgrade: the status is 101 if it does and 200
+//! otherwise, and in both cases stdin follows the request. That is not valid HTTP, so the HTTP server is told to
+//! release the connection ([`Claim`]).
 
 use std::io::{self, Cursor};
 use std::os::fd::OwnedFd;
@@ -22,14 +22,14 @@ use tokio::time::timeout;
 use crate::failure::{Failure, Result};
 use crate::frames::RAW_STREAM;
 
-/// How often it is looked whether a client is there that is shown nothing.
+/// How often to check that a client is still connected while there is no output.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// How long it is waited for a client to read the answer's head: one may type first.
+/// How long to wait for a client to read the response headers; it may write input first.
 const HEAD_PATIENCE: Duration = Duration::from_secs(1);
 
-/// What a client types, as it comes.
+/// The read half of a hijacked connection.
 pub(crate) type Typed = Box<dyn AsyncRead + Send + Unpin>;
-/// What it is shown.
+/// The write half of a hijacked connection.
 type Shown = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// A request that becomes a connection to a program.
@@ -37,13 +37,14 @@ pub(crate) struct Hijack {
     asks_for_upgrade: bool,
 }
 
-/// In an answer: it is none, and the connection is wanted instead.
+/// A response extension that tells the server to hand over the connection instead of sending the response.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the connection is a program's from here on")]
+#[error("the connection has been hijacked")]
 pub(crate) struct Claim(mpsc::Sender<(Typed, Shown, Option<OwnedFd>)>);
 
 impl Claim {
-    /// Gives the connection away, with what has been read of it too far, and another descriptor if it is a unix socket.
+    /// Hands over the connection, with any bytes already read past the request, and a second descriptor if it is a Unix
+    /// socket.
     pub(crate) fn settle(
         &self,
         ahead: Bytes,
@@ -51,16 +52,16 @@ impl Claim {
         connection: impl AsyncRead + AsyncWrite + Send + 'static,
     ) {
         let (typed, shown) = tokio::io::split(connection);
-        // Where nobody takes it, it is closed.
+        // If the receiver is gone, the connection is closed.
         self.0.try_send((Box::new(Cursor::new(ahead).chain(typed)), Box::new(shown), local)).ok();
     }
 }
 
 impl Hijack {
-    /// Reads what the request says first, to its end.
+    /// Reads and parses the whole request body before the hijack.
     ///
     /// # Errors
-    /// That cannot be read.
+    /// The body cannot be read or parsed.
     pub(crate) async fn after<T: FromRequest<(), Rejection = Failure>>(request: Request) -> Result<(Self, T)> {
         let asks_for_upgrade = request.headers().contains_key(header::UPGRADE);
         Ok((Self { asks_for_upgrade }, T::from_request(request, &()).await?))
@@ -81,7 +82,7 @@ impl Hijack {
         let (claim, mut settled) = mpsc::channel(1);
         tokio::spawn(async move {
             let Some((typed, mut shown, local)) = settled.recv().await else {
-                return tracing::debug!("a client left before it was connected");
+                return tracing::debug!("client disconnected before the connection was hijacked");
             };
             let pieces = Box::pin(session(typed));
             let connected = async {
@@ -89,7 +90,7 @@ impl Hijack {
                 show(pieces, shown, LOOK_AGAIN).await
             };
             if let Err(error) = connected.await {
-                tracing::debug!(%error, "a client is connected no more");
+                tracing::debug!(%error, "hijacked connection closed");
             }
         });
         let mut answer = Response::new(Body::empty());
@@ -97,7 +98,7 @@ impl Hijack {
         answer
     }
 
-    /// The answer's head in docker's words. Who does not ask for an upgrade is not told of newer types either.
+    /// The response headers as Docker writes them. Without an upgrade, the content type is always the raw stream.
     fn head(&self, content_type: &str) -> String {
         match self.asks_for_upgrade {
             true => format!(
@@ -108,10 +109,10 @@ impl Hijack {
     }
 }
 
-/// Sends the answer's head, and over a unix socket waits until the client has read it. docker-py loses what it finds behind the
-/// head, and a program may have said everything by then.
+/// Sends the response headers and, on a Unix socket, waits until the client has read them. docker-py discards data that
+/// arrives with the headers, which may be the process's entire output.
 async fn hand_over(head: &str, shown: &mut Shown, local: Option<OwnedFd>) -> io::Result<()> {
-    // Such a socket is said to have room anew whenever the other end has read (`EPOLLET` in epoll(7)).
+    // The socket is reported writable again each time the peer reads (`EPOLLET` in epoll(7)).
     let room = local.and_then(|socket| UnixStream::from_std(socket.into()).ok());
     let next_room = async || {
         if let Some(room) = &room
@@ -128,7 +129,7 @@ async fn hand_over(head: &str, shown: &mut Shown, local: Option<OwnedFd>) -> io:
     Ok(())
 }
 
-/// Passes on what comes, until its end or the client's.
+/// Writes output to the client until the stream ends or the client disconnects.
 pub(crate) async fn show<S>(mut pieces: S, mut shown: impl AsyncWrite + Unpin, look_again: Duration) -> io::Result<()>
 where
     S: Stream<Item = io::Result<Bytes>> + Unpin,
@@ -138,8 +139,8 @@ where
         match timeout(look_again, pieces.next()).await {
             Ok(Some(piece)) => shown.write_all(&piece?).await?,
             Ok(None) => return shown.shutdown().await,
-            // Even nothing cannot be sent to who has hung up, unlike to who only says no more. Through TLS it is a flush that
-            // comes to the connection.
+            // An empty write fails if the peer has disconnected, but not if it has only closed its write half. With
+            // TLS, it is the flush that reaches the socket.
             Err(_) => {
                 shown.write(b"").await.map(drop)?;
                 shown.flush().await?;

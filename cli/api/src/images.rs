@@ -1,8 +1,7 @@
-//! `/images`, `/distribution`, and the images that are made of containers and builds.
+//! Routes for `/images`, `/distribution`, `/commit` and `/build/prune`.
 //!
-//! The name of an image has slashes, and what is asked of it stands behind: `/images/team/app:1/json`. No route can have
-//! that, as whatever may have slashes has to be the last part of one. So a route for each method takes every address, and
-//! the last part of it is looked at here.
+//! An image name may contain slashes, and the action follows it: `/images/team/app:1/json`. The router allows a
+//! wildcard only at the end of a route, so one route per method matches every path and dispatches on the last segment.
 
 mod archives;
 mod registry;
@@ -65,12 +64,12 @@ async fn ask_registry(State(node): State<Node>, Path(address): Path<String>, req
     }
 }
 
-/// The name of an image, if there is one, and what is asked of it.
+/// Splits a path into the image name, if any, and the action.
 fn parts(address: &str) -> (Option<&str>, &str) {
     address.rsplit_once('/').map_or((None, address), |(name, asked)| (Some(name), asked))
 }
 
-/// The image that an address names.
+/// The image name in the request path.
 struct Name(String);
 
 impl<S: Send + Sync> FromRequestParts<S> for Name {
@@ -79,13 +78,13 @@ impl<S: Send + Sync> FromRequestParts<S> for Name {
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self> {
         let address = Path::<String>::from_request_parts(request, state).await;
         let Path(address) = address.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
-        // To remove an image, nothing is asked of it.
+        // A DELETE path has no action segment.
         let name = parts(&address).0.filter(|_| request.method != Method::DELETE).map(str::to_owned);
         Ok(Self(name.unwrap_or(address)))
     }
 }
 
-/// How an image comes to be here.
+/// Query parameters of `POST /images/create`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Creation {
@@ -108,11 +107,11 @@ async fn create(
     match (asked.from_image.is_empty(), asked.from_src.is_empty()) {
         (false, _) => registry::pull(node, &asked, &headers).await,
         (true, false) => archives::import(node, &asked, all.of("changes"), body).await,
-        (true, true) => Err(Failure::bad_request("neither fromImage nor fromSrc says what the image is made of")),
+        (true, true) => Err(Failure::bad_request("either fromImage or fromSrc must be specified")),
     }
 }
 
-/// A name in two parts, as clients send it; none where there is nothing in the first one.
+/// Builds a reference from the `repo` and `tag` parameters. `None` if the repository is empty.
 fn name_of(repository: &str, tag: &str) -> Result<Option<Reference>> {
     if repository.is_empty() {
         return Ok(None);
@@ -132,7 +131,7 @@ fn tagged(reference: &Reference, tag: &str) -> Result<Reference> {
     reference.tagged(tag).ok_or_else(|| Failure::bad_request(format!("invalid tag format: {tag:?}")))
 }
 
-/// For which platform something is asked.
+/// The `platform` query parameter.
 #[derive(Deserialize)]
 struct OfPlatform {
     platform: Option<String>,
@@ -152,7 +151,7 @@ fn only_platform(named: &[String]) -> Result<Option<String>> {
     match named {
         [] => Ok(None),
         [one] => platform(Some(one)),
-        _ => Err(Failure::bad_request("an image is here for one platform: give no more than one")),
+        _ => Err(Failure::bad_request("specify no more than one platform: an image is stored for a single platform")),
     }
 }
 

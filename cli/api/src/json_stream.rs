@@ -1,4 +1,4 @@
-//! Streams of JSON objects, and how one is told from the next.
+//! JSON stream formats (JSON Lines, NDJSON, JSON sequences) and their content negotiation.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ const SEPARATOR: u8 = 0x1e;
 pub(crate) struct Records(&'static str);
 
 impl Records {
-    /// A line each, by the name of old.
+    /// One object per line, under the legacy content type.
     pub(crate) const JSON: Self = Self("application/json");
     /// A line each.
     pub(crate) const LINES: Self = Self("application/jsonl");
@@ -20,7 +20,7 @@ impl Records {
     pub(crate) const DELIMITED: Self = Self("application/x-ndjson");
     const SEQUENCE: Self = Self("application/json-seq");
 
-    /// The type that a client asks for by its name. Who takes anything has no wish.
+    /// The preferred format that the `Accept` header names explicitly. Wildcards select none.
     pub(crate) fn named(headers: &HeaderMap) -> Option<Self> {
         let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
         let mut best: Option<(Self, f32)> = None;
@@ -41,7 +41,7 @@ impl Records {
         HeaderValue::from_static(self.0)
     }
 
-    /// One of the objects.
+    /// Encodes one object with its delimiters.
     pub(crate) fn record(self, object: &impl Serialize) -> Bytes {
         let mut record = if self == Self::SEQUENCE { vec![SEPARATOR] } else { Vec::new() };
         record.extend(serde_json::to_vec(object).unwrap_or_default());

@@ -1,16 +1,16 @@
-//! Docker's Engine API, for the docker CLI, Compose, and every other program that asks a docker daemon.
+//! The Docker Engine API server, for the docker CLI, Compose and any other Docker client.
 //!
 //! ```text
 //! connection → version → route → request → Engine → answer, shaped for that version
 //! ```
 //!
-//! A file for each kind of object, in the order of docker's reference; what they share is in `failure`, `query`,
-//! `version` and `answer`, and `transfer`, `records`, `frames` and `hijack` for what takes longer than a moment.
+//! There is one module per object type, in the order of Docker's API reference. Shared code is in `failure`, `query`,
+//! `version` and `answer`; streaming is in `transfer`, `records`, `frames` and `hijack`.
 //!
 //! Invariants:
 //! - **Nothing is done here that the engine could do**: a handler reads a request, asks the engine, and writes the answer.
-//! - What cannot be honoured is refused by name, never left out.
-//! - Nobody who is slow, hangs up, or never ends a request costs more than bounded memory, or leaves anything.
+//! - An unsupported option is rejected by name, never ignored.
+//! - A client that is slow, disconnects or never finishes a request uses bounded memory and leaks nothing.
 //! - The API reaches no file that the command line would not.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
@@ -41,16 +41,16 @@ use skep_engine::images::BuildRelay;
 use skep_engine::swarm::AgentProgram;
 use skep_image::Environment;
 
-/// What every request works on.
+/// State shared by all request handlers.
 #[derive(Debug, Clone)]
 pub struct Node {
     /// The use cases.
     pub engine: Engine,
-    /// What is started where a request founds or joins a swarm.
+    /// The agent binary to start when a request creates or joins a swarm.
     pub program: AgentProgram,
-    /// How registries are asked, but for credentials: these come with each request.
+    /// Registry settings, except credentials, which come with each request.
     pub environment: Environment,
-    /// The way to a BuildKit, if there is one.
+    /// The relay to BuildKit, if one is available.
     pub builds: BuildRelay,
 }
 

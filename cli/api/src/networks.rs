@@ -1,4 +1,4 @@
-//! `/networks`: this machine's and the swarm's.
+//! Handlers for `/networks`, covering both local and swarm networks.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -30,7 +30,7 @@ pub(crate) fn routes() -> Router<Node> {
 async fn list(State(node): State<Node>, version: Version, Filtered(filters): Filtered) -> Result<Json<Vec<Network>>> {
     let listed = node.engine.list_networks(&ListNetworks { filters }).await?;
     if let Some(error) = &listed.missing {
-        tracing::warn!(%error, "the swarm's networks are missing in a list");
+        tracing::warn!(%error, "cannot list swarm networks; listing local networks only");
     }
     let mut networks = listed.networks;
     if version < Version(28) {
@@ -58,7 +58,7 @@ async fn inspect(
     Query(asked): Query<Inspection>,
 ) -> Result<Json<Value>> {
     let mut network = node.engine.inspect_network(&id).await?;
-    // Docker's client looks for a service's networks there. The swarm knows those that every node has by their names.
+    // Docker's client looks up a service's networks in the swarm scope. The swarm refers to built-in networks by name.
     if asked.scope.as_deref() == Some("swarm") && is_builtin(&network) {
         network = Network { id: network.name.clone(), scope: "swarm".to_owned(), ..network };
     }
@@ -108,12 +108,12 @@ async fn remove(State(node): State<Node>, Path(id): Path<String>) -> Result<Stat
 async fn prune(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<Value>> {
     let pruned = node.engine.prune_networks(&PruneNetworks { filters }).await?;
     if let Some(error) = &pruned.missing {
-        tracing::warn!(%error, "the swarm's networks were not looked at");
+        tracing::warn!(%error, "cannot prune swarm networks");
     }
     Ok(Json(json!({ "NetworksDeleted": pruned.networks_deleted })))
 }
 
-/// What clashes with who is on a network is forbidden to docker, and no conflict.
+/// Docker returns 403, not 409, for a conflict with a network's endpoints.
 fn refused(error: Error) -> Failure {
     match error.kind() {
         ErrorKind::Conflict | ErrorKind::InUse => Failure::from(error).with_status(StatusCode::FORBIDDEN),

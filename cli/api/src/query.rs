@@ -1,4 +1,4 @@
-//! What is after the question mark, and bodies, as docker's daemon reads them.
+//! Extractors that parse query parameters and JSON bodies the way dockerd does.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use skep_engine::filters::Filters;
 
 use crate::failure::{Failure, Result};
 
-/// What a client may take to send a body that is read as a whole.
+/// Time limit for receiving a body that is buffered in full.
 const BODY_PATIENCE: Duration = Duration::from_secs(60);
 
-/// How dockerode is told to connect, and as whom to pull.
+/// dockerode's own connection and credential options, which it also sends in the body.
 const OF_DOCKERODE: [&str; 4] = ["abortSignal", "authconfig", "hijack", "stdin"];
 
-/// A yes or no: everything but docker's five words for no is a yes.
+/// A boolean parameter: true unless it is one of Docker's five false values.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Flag(pub(crate) bool);
 
@@ -104,7 +104,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
     }
 }
 
-/// A body that may be left out: clients send nothing, or `null`, where everything is as usual.
+/// An optional JSON body: an empty body or `null` yields the default.
 pub(crate) struct Optional<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for Optional<T> {
@@ -119,7 +119,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for Optional<
     }
 }
 
-/// A body where none is wanted.
+/// A body that is read and discarded.
 pub(crate) struct Ignored;
 
 impl<S: Send + Sync> FromRequest<S> for Ignored {
@@ -130,11 +130,11 @@ impl<S: Send + Sync> FromRequest<S> for Ignored {
     }
 }
 
-/// A body that is no longer than one may be, and does not take for ever.
+/// Reads a whole body, subject to the size limit and the timeout.
 async fn whole<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
     match tokio::time::timeout(BODY_PATIENCE, Bytes::from_request(request, state)).await {
         Ok(read) => read.map_err(|rejection| Failure::new(rejection.status(), rejection.body_text())),
-        Err(_) => Err(Failure::new(StatusCode::REQUEST_TIMEOUT, "the request did not come to its end in time")),
+        Err(_) => Err(Failure::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
     }
 }
 
@@ -173,8 +173,8 @@ fn read<T: DeserializeOwned>(text: &[u8], address: &Uri) -> Result<T> {
     T::deserialize(Lenient(body)).map_err(invalid)
 }
 
-/// dockerode writes all that it is told both into the address and into the body, and there what it is told for itself, too.
-/// What belongs into the address only has a small letter at its beginning, with which few write a field.
+/// Removes fields that are not part of the request: dockerode copies all its options, including its own, into both the
+/// query and the body. Query parameters start with a lowercase letter, which body fields rarely do.
 fn forget_parameters(fields: &mut Map<String, Value>, address: &Uri) {
     let parameters = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(address);
     let parameters = parameters.map(|parameters| parameters.0).unwrap_or_default();

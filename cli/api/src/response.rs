@@ -1,4 +1,4 @@
-//! Answers as JSON, of which some fields belong to some versions of the API only.
+//! Helpers for JSON responses whose fields depend on the API version.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -14,7 +14,7 @@ pub(crate) fn forget(answer: &mut Value, fields: &[&str]) {
     }
 }
 
-/// Leaves those of the fields out that say nothing.
+/// Removes those of `fields` that are null or empty.
 pub(crate) fn forget_empty(answer: &mut Value, fields: &[&str]) {
     if let Value::Object(all) = answer {
         all.retain(|name, value| !fields.contains(&name.as_str()) || !is_empty(value));

@@ -1,11 +1,11 @@
-//! Where clients connect, and what each of them may cost.
+//! The HTTP server: listeners, connection limits, idle shutdown and graceful shutdown.
 //!
 //! ```text
 //! socket → a place → TLS → HTTP/1.1 → version → route
 //! ```
 //!
-//! A connection keeps its place until it is closed, whatever has become of it: a request, a stream, a program's terminal.
-//! So the server knows when nobody is there.
+//! A connection holds its permit until it is closed, whether it carries a request, a stream or a terminal session. That
+//! is how the server knows when it is idle.
 
 mod connection;
 mod sockets;
@@ -48,43 +48,43 @@ use crate::{Node, version};
 
 /// Connections of one socket at the same time; others wait until one is closed.
 const CONNECTIONS_MAX: usize = 16 << 10;
-/// What a client may take to say what it wants, and to say nothing between two requests.
+/// Time limit for sending request headers, and for idling between two requests.
 const HEAD_PATIENCE: Duration = Duration::from_secs(60);
-/// The longest head of a request, and what of a body waits at once. Logins for many registries are in one header.
+/// The size limit for request headers and for buffered body data. One header can hold credentials for many registries.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
-/// The longest body that is read as a whole; archives pass by.
+/// The size limit for a buffered body. Archives are streamed and exempt.
 const BODY_BYTES_MAX: usize = 4 << 20;
-/// What requests under way get to end when the server does.
+/// How long in-flight requests get to finish at shutdown.
 const FAREWELL: Duration = Duration::from_secs(5);
-/// How long nobody is let in after the machine could not do it: it may be out of descriptors.
+/// The delay after a failed accept: the process may be out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Where clients come from.
+/// An address or socket to listen on.
 #[derive(Debug)]
 pub enum Listening {
     /// A unix socket, made here.
     Unix(PathBuf),
     /// TCP.
     Tcp(SocketAddr),
-    /// A socket that listens already: whoever started this program has made it.
+    /// A listening socket inherited from the parent process (socket activation).
     Open(OwnedFd),
 }
 
 /// Who may connect over TCP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum TcpClients {
-    /// Nobody.
+    /// No client: TCP is disabled.
     #[default]
     Nobody,
-    /// Who shows a certificate.
+    /// Clients with a valid certificate.
     Certified(TlsFiles),
-    /// Everybody, who has the machine then.
+    /// Any client, which then has full control of the host.
     Everybody,
-    /// Everybody: what is served asks them who they are. Over TLS, where there is something to show them.
+    /// Any client; the routes authenticate it. Uses TLS if there is a server certificate.
     Asked(Option<Identity>),
 }
 
-/// Who is let in, and for how long.
+/// Access control and idle timeout of the server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Terms {
     /// The group of unix sockets that are made here; their owner's, if none is named.
@@ -93,14 +93,14 @@ pub struct Terms {
     pub mode: u32,
     /// Who may connect over TCP.
     pub tcp: TcpClients,
-    /// The server ends when nobody has been connected for so long.
+    /// The server exits after this long without a connection.
     pub idle: Option<Duration>,
 }
 
-/// Why nobody is served.
+/// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// A socket cannot be had.
+    /// A socket cannot be opened.
     #[error("cannot listen on {place}")]
     Listen {
         /// The socket.
@@ -109,13 +109,13 @@ pub enum ServeError {
         #[source]
         source: io::Error,
     },
-    /// Nobody has said who may connect over TCP.
+    /// TCP was requested without an access policy.
     #[error(
-        "whoever can connect to tcp://{0} has this machine: let those in who have a certificate (--tlscacert, --tlscert, \
-         --tlskey), or everybody (--insecure-tcp)"
+        "any client that can connect to tcp://{0} gets full control of this host: require client certificates \
+         (--tlscacert, --tlscert, --tlskey), or allow all clients (--insecure-tcp)"
     )]
     Unprotected(SocketAddr),
-    /// A file of certificates or keys is of no use.
+    /// A certificate or key file is unusable.
     #[error("cannot use {path}: {reason}", path = path.display())]
     Certificate {
         /// The file.
@@ -125,10 +125,11 @@ pub enum ServeError {
     },
 }
 
-/// Answers docker's clients until `stop`, or until nobody has been there for long. What is under way then gets a moment to end.
+/// Serves the Docker API until `stop` completes or the idle timeout expires. In-flight requests then get a short grace
+/// period.
 ///
 /// # Errors
-/// A socket cannot be had, or nobody has said who may use it.
+/// A socket cannot be opened, or TCP has no access policy.
 pub async fn serve(
     node: Node,
     listening: Vec<Listening>,
@@ -139,7 +140,7 @@ pub async fn serve(
     welcome_all(crate::routes(node), Manners::Dockers, listening, terms, &run_root, stop).await
 }
 
-/// The same for what is no API of docker's; `run_root` is the directory of skep's own live state.
+/// Serves `router` as plain HTTP, without Docker's API versioning. `run_root` is skep's runtime state directory.
 ///
 /// # Errors
 /// As [`serve`].
@@ -187,7 +188,7 @@ async fn welcome_all(
         };
         closing.cancel();
         doors = open.join_all().await;
-        // Somebody may have come in at the last moment.
+        // A client may have connected at the last moment.
         if is_told || *present.borrow() == Present::default() {
             break;
         }
@@ -199,7 +200,7 @@ async fn welcome_all(
     Ok(())
 }
 
-/// Returns when nobody has been there for so long.
+/// Returns once the server has been idle for `idle`.
 async fn deserted(mut present: watch::Receiver<Present>, idle: Option<Duration>) {
     let Some(idle) = idle else { return std::future::pending().await };
     while present.wait_for(|present| *present == Present::default()).await.is_ok() {
@@ -209,22 +210,22 @@ async fn deserted(mut present: watch::Receiver<Present>, idle: Option<Duration>)
     }
 }
 
-/// A socket, and how many more may come by it.
+/// A listening socket and its connection permits.
 struct Door {
     socket: Socket,
     places: Arc<Semaphore>,
 }
 
-/// How clients are talked to.
+/// Which HTTP conventions apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Manners {
-    /// The address begins with a version, and every answer says whose it is.
+    /// Paths may start with an API version, and responses carry Docker's headers.
     Dockers,
-    /// As HTTP has it.
+    /// Plain HTTP.
     Plain,
 }
 
-/// What every conversation needs.
+/// State shared by all connections.
 #[derive(Clone)]
 struct Server {
     router: Router,
@@ -235,7 +236,7 @@ struct Server {
 }
 
 impl Server {
-    /// Lets in who comes, until the door is to be closed.
+    /// Accepts connections until `closing` is cancelled.
     async fn welcome(self, door: Door, closing: CancellationToken) -> Door {
         // Cancel safe: a connection is taken out of the queue only when `admit` returns it.
         while let Some(admitted) = closing.run_until_cancelled(self.admit(&door)).await {
@@ -254,7 +255,10 @@ impl Server {
         let place = match Arc::clone(&door.places).try_acquire_owned() {
             Ok(place) => place,
             Err(_) => {
-                tracing::warn!(connections = CONNECTIONS_MAX, "no place is left: clients wait until others hang up");
+                tracing::warn!(
+                    connections = CONNECTIONS_MAX,
+                    "connection limit reached; new clients wait until others disconnect"
+                );
                 Arc::clone(&door.places).acquire_owned().await.map_err(io::Error::other)?
             }
         };
@@ -301,7 +305,7 @@ impl Server {
 /// Answers a request.
 ///
 /// # Errors
-/// There is no answer, as the connection is wanted for something else.
+/// The handler has hijacked the connection, so there is no response.
 async fn answer(router: Router, manners: Manners, request: Request<Incoming>) -> Result<Response<Body>, Claim> {
     let request = request.map(Body::new);
     if manners == Manners::Plain {
@@ -318,7 +322,7 @@ async fn answer(router: Router, manners: Manners, request: Request<Incoming>) ->
     for (name, value) in [("docker-experimental", "false"), ("ostype", "linux")] {
         headers.insert(name, HeaderValue::from_static(value));
     }
-    // Clients of old read from the latter on which system the daemon runs.
+    // Older clients read the daemon's OS from the `Server` header.
     let said = [("api-version", Version::NEWEST.to_string()), ("server", format!("Docker/{DOCKER_VERSION} (linux)"))];
     for (name, value) in said {
         if let Ok(value) = HeaderValue::try_from(value) {

@@ -1,4 +1,4 @@
-//! The machine, what happens on it, and what takes room there; builds, and what skep has not.
+//! System routes: ping, version, info, auth, events, disk usage, builds, and stubs for the unsupported plugin API.
 
 mod build;
 mod buildkit;
@@ -22,8 +22,8 @@ use crate::query::Body;
 use crate::response::value;
 use crate::version::Version;
 
-const NO_PLUGINS: &str = "skep has no plugins: volumes mount by their options what the kernel knows, and devices come by the \
-                          Container Device Interface";
+const NO_PLUGINS: &str = "skep has no plugins: use volume mount options for filesystems that the kernel supports, \
+                         and the Container Device Interface for devices";
 
 pub(crate) fn routes() -> Router<Node> {
     Router::new()
@@ -50,7 +50,7 @@ async fn ping(State(node): State<Node>, asked: HeaderMap) -> impl IntoResponse {
     (headers, "OK")
 }
 
-/// A node's part in a swarm, in a word.
+/// The node's swarm state, for the `Swarm` header of a ping.
 fn standing(swarm: &SwarmInfo) -> &'static str {
     match (swarm.local_node_state.as_str(), swarm.control_available) {
         ("active", true) => "active/manager",
@@ -101,7 +101,7 @@ fn shape(mut info: Info, version: Version) -> Value {
     told
 }
 
-/// Checks a login for a client, which keeps it by itself.
+/// Validates registry credentials. The client stores them itself.
 async fn authenticate(State(node): State<Node>, Body(login): Body<Login>) -> Result<Json<Value>> {
     check_login(&login, &node.environment).await?;
     Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })))
@@ -111,7 +111,7 @@ async fn plugins() -> Json<Value> {
     Json(json!([]))
 }
 
-/// Clients that look for any object of a name go on where there is no plugin of that name.
+/// Inspecting a plugin returns 404, so that clients that look up a name across all object types continue.
 async fn no_plugin(method: Method, Path(address): Path<String>) -> Failure {
     match address.strip_suffix("/json") {
         Some(name) if method == Method::GET => {

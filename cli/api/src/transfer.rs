@@ -1,7 +1,7 @@
-//! Archives and lists of progress, between a client and what blocks.
+//! Streams archives and progress between async HTTP bodies and blocking engine calls.
 //!
-//! What is written waits for the client, what is read waits for its bytes: neither is ever held in memory as a whole. A
-//! client that hangs up ends the work: its next write or read fails.
+//! Both directions apply backpressure, so nothing is held in memory in full. If the client disconnects, the next read
+//! or write fails and ends the work.
 
 use std::io::{self, Read, Write};
 use std::pin::pin;
@@ -31,28 +31,28 @@ const WAITING: usize = 4;
 /// How long a client may send or take nothing in the middle of an archive: a thread waits for it.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(600);
 
-/// Archives that come or go at the same time. Each has a thread for as long as its client likes, and a build has two; the runtime
-/// has 512, and what takes a moment is done by the others.
+/// Maximum number of concurrent archive transfers. Each holds a blocking thread for as long as its client likes, and a
+/// build holds two; the rest of the runtime's 512 serve short calls.
 const ARCHIVES_MAX: usize = 128;
 
-/// Nobody closes it. Who finds no place waits for one, without a thread.
+/// Never closed. A request waits for a permit without holding a thread.
 static PLACES: Semaphore = Semaphore::const_new(ARCHIVES_MAX);
 
-/// For whom the server goes on.
+/// Counts of the activity that keeps the server from exiting when idle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Present {
-    /// Clients, and what is done for them.
+    /// Open connections and work in progress for them.
     pub(crate) guests: usize,
-    /// Programs of which somebody may ask how they have ended. A server that is told to end does not wait for them.
+    /// Exec processes whose exit code may still be requested. An explicit shutdown does not wait for them.
     pub(crate) programs: usize,
 }
 
 tokio::task_local! {
-    /// Who is there, where a request is answered.
+    /// The server's activity counts, available in request handlers.
     pub(crate) static PRESENT: watch::Sender<Present>;
 }
 
-/// What goes on when its client has left, and is counted as somebody who is there.
+/// Counts work as activity until dropped, even after its client has disconnected.
 pub(crate) struct AtWork {
     present: Option<watch::Sender<Present>>,
     count: fn(&mut Present) -> &mut usize,
@@ -85,7 +85,7 @@ impl Drop for AtWork {
     }
 }
 
-/// Does on another thread what blocks for a moment.
+/// Runs short blocking work on the blocking thread pool.
 pub(crate) async fn aside<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
@@ -101,7 +101,8 @@ pub(crate) async fn aside<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     }
 }
 
-/// What `work` writes, as an answer. An error before its first byte is the answer instead; one after it cuts the answer off.
+/// Streams what `work` writes as the response body. An error before the first byte becomes the response; a later one
+/// aborts it.
 pub(crate) async fn written<E: Into<Failure> + Send + 'static>(
     content_type: &'static str,
     work: impl FnOnce(&mut (dyn Write + Send)) -> std::result::Result<(), E> + Send + 'static,
@@ -129,7 +130,7 @@ async fn written_within<E: Into<Failure> + Send + 'static>(
         working.await.unwrap_or_else(|_| Err(skep_engine::ErrorKind::Internal.into()))?;
         return Ok(answer(content_type, Body::empty()));
     };
-    // Whoever has stopped reading is told, too, should he go on: he would take what has come for the whole.
+    // A stalled client must also get an error if it resumes, or it would take the partial body as complete.
     let cut_off = stream::once(working).filter_map(|ended| {
         let why = match ended {
             Ok(Ok(())) => None,
@@ -146,11 +147,11 @@ fn answer(content_type: &'static str, body: Body) -> Response {
     ([(header::CONTENT_TYPE, HeaderValue::from_static(content_type))], body).into_response()
 }
 
-/// What is written goes to a client, in time or not at all.
+/// A blocking writer that sends chunks to a client, with a timeout.
 struct Pieces {
     sender: mpsc::Sender<Bytes>,
     patience: Duration,
-    /// Files of containers are read on threads of their own, which know of none.
+    /// Container files are read on dedicated threads, which have no runtime context.
     runtime: Handle,
 }
 
@@ -158,7 +159,7 @@ impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let piece = Bytes::copy_from_slice(&bytes[..bytes.len().min(PIECE)]);
         let length = piece.len();
-        // What is left in a buffer is tried again: that is not waited for once more.
+        // The buffered writer retries after a failure; do not wait for the timeout again.
         send(&self.runtime, &self.sender, piece, self.patience).inspect_err(|_| self.patience = Duration::ZERO)?;
         Ok(length)
     }
@@ -168,7 +169,7 @@ impl Write for Pieces {
     }
 }
 
-/// Hands something on to who writes to a client, unless that one takes nothing for so long. For threads on which one may block.
+/// Queues an item for the client, failing if it reads nothing within the timeout. Blocks the thread.
 pub(crate) fn send<T>(runtime: &Handle, sender: &mpsc::Sender<T>, piece: T, patience: Duration) -> io::Result<()> {
     runtime.block_on(sender.send_timeout(piece, patience)).map_err(|error| match error {
         SendTimeoutError::Timeout(_) => io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading"),
@@ -176,13 +177,13 @@ pub(crate) fn send<T>(runtime: &Handle, sender: &mpsc::Sender<T>, piece: T, pati
     })
 }
 
-/// Does what reads a request's body to its end.
+/// Runs blocking `work` with a reader over the request body.
 pub(crate) async fn read<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     body: Body,
     work: impl FnOnce(&mut (dyn Read + Send)) -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
     let mut bytes = Box::pin(unless_silent(body.into_data_stream(), SILENCE_MAX).peekable());
-    // Who sends nothing takes no place.
+    // Take a permit only once the client has sent data.
     bytes.as_mut().peek().await;
     let place = PLACES.acquire().await.ok();
     let mut reader = SyncIoBridge::new(StreamReader::new(bytes));
@@ -193,7 +194,7 @@ pub(crate) async fn read<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     .await
 }
 
-/// What comes, with an error in the place of what does not.
+/// Yields an error when no data arrives within the timeout.
 fn unless_silent(bytes: BodyDataStream, patience: Duration) -> impl Stream<Item = io::Result<Bytes>> + Send {
     stream::unfold((bytes, patience), async |(mut bytes, patience)| {
         let piece = match timeout(patience, bytes.next()).await {
@@ -206,8 +207,8 @@ fn unless_silent(bytes: BodyDataStream, patience: Duration) -> impl Stream<Item 
     })
 }
 
-/// Progress, a JSON object a line, as it comes: docker's way to tell of a pull, a push or a build. An error is the last
-/// line, as the status has been sent already.
+/// Streams progress as one JSON object per line, as Docker does for pull, push and build. An error becomes the last
+/// line, since the status has already been sent.
 pub(crate) fn told<T: Serialize>(steps: impl futures::Stream<Item = Result<T>> + Send + 'static) -> Response {
     let lines = steps.map(|step| {
         let line = match step {
@@ -225,10 +226,10 @@ pub(crate) fn told<T: Serialize>(steps: impl futures::Stream<Item = Result<T>> +
     ([(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], Body::from_stream(lines)).into_response()
 }
 
-/// The first of a stream's items, before anything is answered: an error there has a status of its own.
+/// Awaits the first item before responding, so that an early error gets its own HTTP status.
 ///
 /// # Errors
-/// The first item.
+/// The first item is an error.
 pub(crate) async fn begun<T: Send + 'static>(
     steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Result<impl futures::Stream<Item = Result<T>> + Send + 'static> {

@@ -1,4 +1,4 @@
-//! Which version of the API a client speaks: the first part of the address, `/v1.41/…`; without one, the newest.
+//! The client's API version, parsed from the path prefix (`/v1.41/…`). Without a prefix it is the newest.
 
 use std::fmt;
 use std::str::FromStr;
@@ -48,7 +48,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Version {
 /// Takes the version off the address, and notes it for the handlers.
 ///
 /// # Errors
-/// It is too old or too new, in docker's words.
+/// The version is too old or too new; the messages are Docker's.
 pub(crate) fn take(mut request: Request) -> Result<Request> {
     let path = request.uri().path();
     let Some((text, rest)) = path.strip_prefix("/v").and_then(|path| path.split_once('/')) else { return Ok(request) };

@@ -41,7 +41,10 @@ async fn create(
 
 /// Docker has it for cluster volumes alone.
 async fn update(Path(name): Path<String>) -> Failure {
-    let words = format!("volume {name} cannot be updated: skep has no volumes of the Container Storage Interface");
+    let words = format!(
+        "volume {name} cannot be updated: skep does not support Container Storage Interface (CSI) \
+                         volumes"
+    );
     Error::new(ErrorKind::NotSupported, words).into()
 }
 
@@ -65,7 +68,7 @@ async fn prune(
     version: Version,
     Filtered(mut filters): Filtered,
 ) -> Result<Json<PrunedVolumes>> {
-    // Before, volumes with a name went, too.
+    // Before API 1.42, named volumes were pruned too.
     if version < Version(42) {
         filters.set("all", "true");
     }

@@ -1,17 +1,17 @@
-//! What blocks, out of the way of an async runtime.
+//! Runs blocking work off the async runtime.
 
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::ErrorKind;
 use crate::error::{Error, Result};
 
-/// Looks that are taken at the same time.
+/// Maximum number of concurrent [`look`] calls.
 const LOOKS_MAX: usize = 8;
 
 static LOOKS: Semaphore = Semaphore::const_new(LOOKS_MAX);
 
-/// As [`tokio::task::spawn_blocking`], which is compiled anew, with dozens of functions, for every kind of work and of result. Nothing
-/// is received where the work does not come to its end.
+/// Like [`tokio::task::spawn_blocking`], but type-erased: tokio's is monomorphized into dozens of functions for each
+/// closure and result type. The receiver gets nothing if the work does not complete.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
     fn begin(work: Box<dyn FnOnce() + Send>) {
         drop(tokio::task::spawn_blocking(work));
@@ -21,25 +21,24 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     result
 }
 
-/// Does on another thread what blocks for a moment. What has begun goes on to its end,
-/// whoever is interested.
+/// Runs short blocking work on another thread. Once started, it completes even if the future is dropped.
 ///
 /// # Errors
-/// Those of the work.
+/// The errors of `work`.
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     match spawn_blocking(work).await {
         Ok(done) => done,
-        Err(_) => Err(Error::new(ErrorKind::Internal, "the operation did not come to its end")),
+        Err(_) => Err(Error::new(ErrorKind::Internal, "the operation did not complete")),
     }
 }
 
-/// As [`aside`], for what looks at files and waits for nobody: a few at a time. Hundreds who follow the same thing all look at
-/// it when it changes, and would have a thread each.
+/// Like [`aside`], with a concurrency limit, for work that only reads files and never waits. Hundreds of watchers of
+/// one object all read it when it changes, and would each take a thread.
 ///
 /// # Errors
-/// Those of the work.
+/// The errors of `work`.
 pub async fn look<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    // Nobody closes it. The place is kept until the work is done, whoever is interested.
+    // The semaphore is never closed. The permit is held until the work is done, even if the future is dropped.
     let place = LOOKS.acquire().await.ok();
     aside(move || {
         let seen = work();

@@ -1,4 +1,4 @@
-//! Why a use case failed: of what kind, in docker's words, with docker's exit code.
+//! The engine's error type, with an error kind, Docker's message and Docker's exit code.
 
 use std::path::{Path, PathBuf};
 
@@ -26,7 +26,7 @@ impl From<FileError> for Error {
     }
 }
 
-/// A use case that failed.
+/// A failed engine operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A container or volume operation failed.
@@ -38,7 +38,7 @@ pub enum Error {
     /// A pull failed.
     #[error(transparent)]
     Pull(#[from] skep_image::PullError),
-    /// Files of this machine did not become an image.
+    /// Loading or importing an image failed.
     #[error(transparent)]
     Load(#[from] skep_image::LoadError),
     /// A push failed.
@@ -47,16 +47,16 @@ pub enum Error {
     /// Images could not be saved.
     #[error(transparent)]
     Save(#[from] skep_image::SaveError),
-    /// A registry, or what else was asked over the network, did not answer as it should.
+    /// A request to a registry or another remote server failed.
     #[error(transparent)]
     Download(#[from] skep_image::RegistryError),
     /// A pipe between two threads broke.
-    #[error("cannot pass an archive on")]
+    #[error("cannot stream the archive")]
     Pipe(#[source] std::io::Error),
     /// A network operation failed.
     #[error(transparent)]
     Network(#[from] skep_net::Error),
-    /// The swarm's agent cannot be asked.
+    /// The swarm agent cannot be reached.
     #[error(transparent)]
     Agent(#[from] skep_cluster::client::ClientError),
     /// The swarm refused.
@@ -65,13 +65,13 @@ pub enum Error {
     /// This node's agent ended.
     #[error(transparent)]
     Node(#[from] skep_cluster::node::NodeError),
-    /// The kernel does not tell what becomes of containers.
+    /// The kernel's notifications about containers failed.
     #[error("cannot watch containers")]
     Watch(#[source] std::io::Error),
     /// A registry did not take the credentials.
     #[error(transparent)]
     Login(#[from] skep_image::AuthError),
-    /// A limit cannot be.
+    /// A resource limit is invalid.
     #[error(transparent)]
     Limit(#[from] LimitError),
     /// A file of the engine's own could not be used.
@@ -85,7 +85,7 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// Something failed on the way to what was asked for.
+    /// An error with added context.
     #[error("{message}")]
     Because {
         /// What failed.
@@ -118,7 +118,7 @@ impl Error {
         Self::Failed { kind, message: message.into() }
     }
 
-    /// The request says something that cannot be.
+    /// The request is invalid.
     pub fn bad_argument(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::BadArgument, message)
     }
@@ -128,7 +128,7 @@ impl Error {
         Self::new(ErrorKind::NotFound, message)
     }
 
-    /// It clashes with what is there.
+    /// The request conflicts with the current state.
     pub fn conflict(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Conflict, message)
     }
@@ -138,7 +138,7 @@ impl Error {
         Self::new(ErrorKind::Forbidden, message)
     }
 
-    /// The same failure, on the way to something else.
+    /// Wraps the error with a context message.
     #[must_use]
     pub fn because(self, message: impl Into<String>) -> Self {
         Self::Because { message: message.into(), source: Box::new(self) }
@@ -173,13 +173,13 @@ impl Error {
         }
     }
 
-    /// Whether what was to be pulled is no image, but something that is kept beside them, such as a signature.
+    /// Whether the pulled reference is not an image but another artifact, such as a signature.
     pub fn is_no_image(&self) -> bool {
         matches!(self, Self::Pull(error) if error.is_no_image())
     }
 
-    /// Whether the same again may succeed later. More errors are than their kinds say: a file that could not be
-    /// written is this machine's own fault, and may be written a moment later.
+    /// Whether a retry may succeed. This covers more than the kind does: a failed file write is an internal error, but
+    /// may be transient.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Runtime(error) => error.is_retryable(),

@@ -1,4 +1,4 @@
-//! The user's ssh agents, for steps that were promised one: a step may sign with their keys, and change nothing.
+//! SSH agent forwarding for BuildKit builds (`--ssh`). A step may list keys and sign, but not modify the agent.
 
 use std::collections::BTreeMap;
 use std::io;

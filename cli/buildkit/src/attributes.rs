@@ -1,4 +1,4 @@
-//! Docker's flags in the words of BuildKit's frontend for Dockerfiles.
+//! Converts Docker's build flags to attributes of BuildKit's Dockerfile frontend.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,9 +11,9 @@ use crate::BuildImage;
 use skep_base::error::{Error, Result};
 
 const FRONTEND: &str = "dockerfile.v0";
-/// What has to be asked for beside a build in the machine's own network.
+/// The entitlement that a build on the host network needs.
 const HOST_NETWORK: &str = "network.host";
-/// The flags that have something to say here, or have said it already of the files.
+/// The flags that are converted here or were already handled with the input files.
 const OPTIONS: [&str; 12] = [
     "add-host",
     "build-arg",
@@ -40,7 +40,7 @@ pub struct BuildPlace {
     pub attributes: BTreeMap<String, String>,
 }
 
-/// What BuildKit is asked for, but for the names that it is asked by.
+/// Builds the solve request, without its build and session ids.
 pub(crate) fn question(
     request: &BuildImage,
     inputs: Vec<(String, String)>,
@@ -73,7 +73,7 @@ pub(crate) fn question(
     })
 }
 
-/// What a result with these attributes was asked to be called.
+/// The image names in these exporter attributes.
 pub(crate) fn names(result: &HashMap<String, String>) -> Vec<Reference> {
     let said = result.get("name").into_iter().flat_map(|names| names.split(','));
     said.filter_map(|name| name.parse().ok()).collect()
@@ -91,7 +91,7 @@ fn attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
     let unknown = request.options.iter().find(|(name, _)| !OPTIONS.contains(&name.as_str()));
     let unknown = unknown.map(|(name, _)| name.as_str()).or(request.squash.then_some("squash"));
     if let Some(name) = unknown {
-        let message = format!("BuildKit does not know --{name}: leave it out, or build with buildah");
+        let message = format!("BuildKit does not support --{name}: leave it out, or build with buildah");
         return Err(Error::bad_argument(message));
     }
     let mut attributes = HashMap::new();

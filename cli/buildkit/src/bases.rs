@@ -1,9 +1,9 @@
-//! The images that a Dockerfile stands on, as far as it names them plainly. Pure.
+//! Finds the base images of a Dockerfile that can be determined statically. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The images of `FROM` and of `COPY --from`, without the Dockerfile's own stages. `arguments` are those of the build, as
-/// `NAME=VALUE`. What cannot be told is left to whoever builds.
+/// The images of `FROM` and `COPY --from`, without the Dockerfile's own stages. `arguments` are the build arguments, as
+/// `NAME=VALUE`. Names that cannot be resolved are left to the builder.
 pub(crate) fn named_in(dockerfile: &str, arguments: &[&str]) -> BTreeSet<String> {
     let given: BTreeMap<&str, &str> = arguments.iter().filter_map(|argument| argument.split_once('=')).collect();
     let mut variables: BTreeMap<String, String> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! A directory as BuildKit is shown it: its files in order, less those that were not asked for.
+//! Lists and opens the files of a build context directory for BuildKit, sorted and filtered by include and exclude
+//! patterns.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, Metadata};
@@ -13,7 +14,7 @@ use rustix::fs::{FileType, Mode, OFlags, major, minor, open};
 use super::patterns::Patterns;
 use skep_base::error::{Error, Result};
 
-/// What makes a program more than its file; all other attributes are this machine's.
+/// The only xattr that is sent: file capabilities. All others are specific to this host.
 const CAPABILITY: &str = "security.capability";
 /// Go's bits for what holds nothing: directories, links, devices and pipes.
 const NO_FILE: u32 = 1 << 31 | 1 << 27 | 1 << 26 | 1 << 25;
@@ -23,7 +24,7 @@ const NO_FILE: u32 = 1 << 31 | 1 << 27 | 1 << 26 | 1 << 25;
 pub(crate) enum Directory {
     /// On this machine.
     Here(PathBuf),
-    /// Nowhere else: files by their names, with what they hold.
+    /// In memory: file contents by name.
     Made(BTreeMap<String, Vec<u8>>),
 }
 
@@ -146,7 +147,7 @@ impl Walk<'_> {
     fn describe(&mut self, name: String, status: &Metadata) -> Result<()> {
         let path = self.root.join(&name);
         let kind = FileType::from_raw_mode(status.mode());
-        // Whoever made it listens here, not in an image.
+        // A socket is useless in an image: its listener is on this host.
         if kind == FileType::Socket {
             return Ok(());
         }
@@ -190,7 +191,7 @@ fn signed(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
 
-/// BuildKit keeps what it was sent before for a file of the same size and time: another content has another time.
+/// An mtime derived from the content, because BuildKit reuses a file it has received if size and mtime are unchanged.
 fn made_time(content: &[u8]) -> i64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(content);

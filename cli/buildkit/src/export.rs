@@ -1,4 +1,5 @@
-//! The session's `FileSend`: what a build has made comes as an archive, and is put where it belongs while it comes.
+//! The session's `FileSend` service: receives the build result as a tar stream and writes it to its target as it
+//! arrives.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -68,7 +69,7 @@ impl Export {
             }
             BuildTarget::Elsewhere => {}
         }
-        // An archive goes on after its end, and BuildKit minds who does not hear it out.
+        // Drain the padding after the archive's end: BuildKit fails if the stream is not read completely.
         io::copy(&mut archive, &mut io::sink()).map_err(Error::Pipe)?;
         Ok(())
     }

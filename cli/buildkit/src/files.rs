@@ -1,4 +1,5 @@
-//! The session's `FileSync`: BuildKit asks for the files of a directory, and then for what some of them hold.
+//! The session's `FileSync` service: sends BuildKit the listing of a directory, then the contents of the files it
+//! requests.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -74,7 +75,7 @@ async fn hear(
             PacketType::PacketStat | PacketType::PacketData => continue,
         };
         if let Err(TrySendError::Full(_)) = hearing.try_send(wanted) {
-            return Status::resource_exhausted("more files are asked for than there are");
+            return Status::resource_exhausted("more files were requested than were listed");
         }
     }
     drop(hearing);
@@ -105,7 +106,7 @@ async fn share(
 
 async fn give(sender: &mpsc::Sender<Packet>, kind: PacketType, stat: Option<Stat>) -> Result<(), Status> {
     let packet = Packet { r#type: kind.into(), stat, ..Packet::default() };
-    sender.send(packet).await.map_err(|_| Status::cancelled("nobody reads any more"))
+    sender.send(packet).await.map_err(|_| Status::cancelled("BuildKit closed the stream"))
 }
 
 /// Sends what a file holds, and an empty part for its end.
@@ -113,12 +114,12 @@ fn send(directory: &Directory, name: &str, id: u32, sender: &mpsc::Sender<Packet
     let part = |data| Packet { r#type: PacketType::PacketData.into(), id, data, ..Packet::default() };
     let sent = in_parts(directory.open(name)?, |data| sender.blocking_send(part(data)).is_ok());
     sent.map_err(Error::file("read", name.as_ref()))?;
-    // Who does not read any more needs no end.
+    // If the receiver is gone, the end marker is not needed.
     sender.blocking_send(part(Vec::new())).ok();
     Ok(())
 }
 
-/// What a request says of itself.
+/// The parameters in a request's metadata.
 #[derive(Debug, PartialEq, Eq)]
 struct Asked {
     directory: String,
@@ -149,7 +150,7 @@ impl Asked {
 
     fn wanted(&self, directory: &Directory) -> Result<Wanted> {
         let read = |patterns: &[String]| {
-            let unclear = |error| Error::bad_argument(format!("a pattern of files cannot be understood: {error}"));
+            let unclear = |error| Error::bad_argument(format!("invalid file pattern: {error}"));
             Patterns::read(patterns).map_err(unclear)
         };
         let mut only = self.only.clone();

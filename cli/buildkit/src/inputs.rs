@@ -1,4 +1,4 @@
-//! What a build is made of: where its files and its Dockerfile are, and how BuildKit is told.
+//! Locates the build context and the Dockerfile, and produces the frontend attributes that point BuildKit at them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,7 @@ const DOCKERFILE: &str = "dockerfile";
 const INPUT: &str = "-";
 /// Where BuildKit finds what the session sends as one piece.
 const UPLOAD: &str = "http://buildkit-session/context";
-/// How archives begin, and where: tar's own, gzip, bzip2, xz and zstd.
+/// Offsets and magic numbers of tar, gzip, bzip2, xz and zstd.
 const ARCHIVES: [(usize, &[u8]); 5] =
     [(257, b"ustar"), (0, b"\x1f\x8b"), (0, b"BZh"), (0, b"\xfd7zXZ\0"), (0, b"\x28\xb5\x2f\xfd")];
 const HEADER_BYTES: u64 = 512;
@@ -29,7 +29,8 @@ pub(crate) struct Inputs {
     pub attributes: Vec<(String, String)>,
     pub directories: BTreeMap<String, Directory>,
     pub upload: Option<Box<dyn Read + Send>>,
-    /// The same for builds of the same directory, of which BuildKit keeps what it was sent.
+    /// The session's shared key: equal for builds of the same directory, so that BuildKit reuses the files it has
+    /// cached.
     pub shared: String,
 }
 
@@ -82,7 +83,7 @@ impl Inputs {
         let input = Box::new(io::Cursor::new(start).chain(input));
         if !is_archive {
             if file.is_some() {
-                return Err(Error::bad_argument("both stdin and --file are Dockerfiles: which one is to be built?"));
+                return Err(Error::bad_argument("both stdin and --file provide a Dockerfile: use only one"));
             }
             self.directories.insert(CONTEXT.to_owned(), Directory::Made(BTreeMap::new()));
             return self.take_dockerfile(input);
@@ -111,7 +112,7 @@ impl Inputs {
         let found = found.ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}")))?;
         let name = found.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let mut files = BTreeMap::from([(name.clone(), fs::read(found).map_err(Error::file("read", found))?)]);
-        // Whatever else is beside it is none of BuildKit's business.
+        // Send only the Dockerfile and its ignore file, not the rest of their directory.
         let ignored = format!("{name}.dockerignore");
         let path = found.with_file_name(&ignored);
         if path.is_file() {
@@ -122,7 +123,7 @@ impl Inputs {
         Ok(())
     }
 
-    /// The names of buildah's, too.
+    /// Also accepts buildah's name, `Containerfile`.
     fn look_for_dockerfile(&mut self, context: &Path) {
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Here(context.to_owned()));
         if !context.join("Dockerfile").exists() && context.join("Containerfile").exists() {
@@ -144,7 +145,7 @@ impl Inputs {
                 "failed to get build context {name}: there is no directory {place}"
             )));
         }
-        // No name is that of the build's own directories.
+        // The prefix avoids a clash with the names of the build's own directories.
         let key = format!("named-{name}");
         self.tell(format!("context:{name}"), format!("local:{key}"));
         self.directories.insert(key, Directory::Here(place.into()));

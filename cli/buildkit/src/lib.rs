@@ -1,7 +1,8 @@
-//! `POST /build` for a BuildKit that listens somewhere: it builds, and the image comes here.
+//! `POST /build` with an external BuildKit daemon: it builds the image, which is then loaded locally.
 //!
-//! It is asked to solve a Dockerfile, and asks back for what it needs: files, credentials, secrets, a place for the result.
-//! Its messages come from a crate that has them from BuildKit's own files; what answers them is here.
+//! skep sends a solve request, and BuildKit calls back over a session for files, credentials, secrets and the export of
+//! the result. The message types come from a crate generated from BuildKit's own definitions; the session services are
+//! implemented here.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
@@ -56,28 +57,28 @@ use skep_common::ErrorKind;
 
 /// As BuildKit's own client has it.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// An error comes with the Dockerfile that it is about, and a question for files with every pattern of theirs.
+/// An error includes the Dockerfile it refers to, and a file request includes all its patterns.
 const HEADER_BYTES_MAX: u32 = 4 << 20;
 /// BuildKit asks for each file in a message of a few bytes. How many of those may wait in a connection goes by its window.
 const WINDOW: u32 = 1 << 30;
-/// What may still be told of a build that is over.
+/// How long to wait for remaining progress after a build has ended.
 const LAST_WORDS: Duration = Duration::from_secs(3);
 
-/// What a build has beside what a Dockerfile and docker's flags say.
+/// The inputs and outputs of a build besides the Dockerfile and Docker's flags.
 pub struct BuildSession {
     /// What `-` stands for.
     pub input: Box<dyn Read + Send>,
-    /// What steps may know, by the names that they have for it.
+    /// Build secrets, by id.
     pub secrets: BTreeMap<String, BuildSecret>,
     /// The sockets of the ssh agents that steps may use, likewise.
     pub agents: BTreeMap<String, PathBuf>,
-    /// With which registries are asked.
+    /// Registry credentials.
     pub credentials: CredentialFiles,
-    /// Where others keep what they have built.
+    /// Cache import sources.
     pub cache_from: Vec<BuildPlace>,
-    /// Where to keep it for others.
+    /// Cache export destinations.
     pub cache_to: Vec<BuildPlace>,
-    /// As what the result leaves BuildKit.
+    /// The BuildKit exporter for the result.
     pub output: BuildPlace,
     /// Where it goes.
     pub target: BuildTarget,
@@ -135,7 +136,7 @@ impl BuildKit {
             export: export.clone(),
         };
         let question = SolveRequest { r#ref: random_id(), session: session.id.clone(), ..question };
-        // In a task of its own: BuildKit gives up who does not answer, and `told` may take its time.
+        // In its own task: BuildKit drops a session that does not respond, and `told` may be slow.
         let mut serving = JoinSet::new();
         serving.spawn(session.serve(control.clone()));
         // Cancel safe: without its session a build has no end, and without the build a session has none.
@@ -143,7 +144,7 @@ impl BuildKit {
             biased;
             done = solve(control, question, told) => done,
             Some(lost) = serving.join_next() => {
-                lost.unwrap_or_else(|_| Err(Status::internal("the session broke"))).map(|never| match never {})
+                lost.unwrap_or_else(|_| Err(Status::internal("the BuildKit session failed"))).map(|never| match never {})
             }
         };
         let answer = done.map_err(|failure| {
@@ -154,7 +155,7 @@ impl BuildKit {
     }
 }
 
-/// Has BuildKit build, and tells of it; returns what that says of the result.
+/// Runs the solve request and reports progress; returns the exporter's response.
 async fn solve(
     mut control: ControlClient<Channel>,
     question: SolveRequest,
@@ -176,7 +177,7 @@ async fn solve(
     solved.map(|answer| answer.into_inner().exporter_response)
 }
 
-/// A build is none the worse for nobody hearing of it.
+/// Streams progress to `told`. A failure here does not fail the build.
 async fn follow(mut control: ControlClient<Channel>, build: String, told: &(dyn Fn(BuildNews) + Sync)) {
     let Ok(news) = control.status(StatusRequest { r#ref: build }).await else { return };
     let mut news = news.into_inner();
@@ -192,7 +193,7 @@ fn explain(failure: &Status) -> Error {
         tonic::Code::Unavailable => ErrorKind::Unavailable,
         _ => ErrorKind::BadArgument,
     };
-    // What BuildKit says has no cause here; what the connection says is nothing without.
+    // BuildKit's own errors have no source; a transport error is meaningless without its source.
     let reason = std::error::Error::source(failure).map_or_else(|| failure.message().to_owned(), chain_of);
     Error::new(kind, format!("the build failed: {reason}"))
 }

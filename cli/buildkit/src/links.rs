@@ -1,4 +1,4 @@
-//! Links on the way to what a Dockerfile copies: what they lead to is sent, too.
+//! Resolves symlinks in the paths that a Dockerfile copies, so that their targets are sent too.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,7 +28,7 @@ impl Links<'_> {
             if targets.is_empty() && !rest.is_empty() {
                 continue;
             }
-            // A link that was found before may lead in a circle.
+            // Skip a link that was already visited: it may be a loop.
             if self.found.insert(current.to_owned()) {
                 targets.iter().for_each(|target| self.follow(&format!("{target}{rest}")));
             }
@@ -36,7 +36,7 @@ impl Links<'_> {
         }
     }
 
-    /// Where the links lead that go by this name; no link leads out of the directory.
+    /// The targets of the symlinks that match `path`, confined to the root directory.
     fn targets(&self, path: &str) -> Vec<String> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
         let names = match is_pattern(name) {

@@ -1,4 +1,5 @@
-//! What the services of a session have in common: what is sent in parts and comes so, and how a failure is told.
+//! Helpers shared by the BuildKit session services: chunked streaming in both directions, and conversion of errors to
+//! gRPC statuses.
 
 use std::future::{Future, ready};
 use std::io::{self, Cursor, Read};
@@ -18,7 +19,7 @@ const PART: usize = 128 << 10;
 /// Messages on their way into the answer.
 const DEPTH: usize = 8;
 
-/// An answer of which `work` sends the parts, for as long as somebody reads it.
+/// A response stream that `work` feeds for as long as the peer reads it.
 pub(crate) fn sending<T, F>(work: impl FnOnce(mpsc::Sender<T>) -> F) -> BoxStream<'static, Result<T, Status>>
 where
     T: Send + 'static,
@@ -38,7 +39,7 @@ pub(crate) fn bytes_of<T: 'static>(
     StreamReader::new(parts.map(|part| part.map_err(io::Error::other)))
 }
 
-/// Hands on what is read, until that ends or `give` says that nobody wants more.
+/// Passes `source` to `give` in chunks, until EOF or until `give` returns false.
 ///
 /// # Errors
 /// It cannot be read.

@@ -1,4 +1,4 @@
-//! Which files are meant: docker's patterns, as `.dockerignore` has them.
+//! Matches paths against Docker's `.dockerignore` patterns.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -16,7 +16,7 @@ pub(crate) struct Patterns(Vec<Pattern>);
 #[derive(Debug)]
 struct Pattern {
     expression: Regex,
-    /// As far as it is no pattern.
+    /// The literal prefix before the first wildcard.
     beginning: String,
     is_exception: bool,
 }
@@ -25,13 +25,13 @@ impl Patterns {
     /// Reads them; one that begins with `!` is an exception to those before it.
     ///
     /// # Errors
-    /// One is none.
+    /// A pattern is invalid.
     pub(crate) fn read<T: AsRef<str>>(patterns: &[T]) -> Result<Self, regex::Error> {
         let patterns = patterns.iter().map(|pattern| pattern.as_ref().trim()).filter(|pattern| !pattern.is_empty());
         patterns.map(Pattern::read).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Whether a path is meant, or a directory that it is in.
+    /// Whether the path or one of its parent directories matches.
     pub(crate) fn has(&self, path: &str) -> bool {
         self.0.iter().fold(false, |has, pattern| {
             match pattern.is_exception == has && pattern.expression.is_match(path) {
@@ -41,7 +41,7 @@ impl Patterns {
         })
     }
 
-    /// Whether something in a directory may be meant that the directory itself is not.
+    /// Whether something inside a directory may match although the directory does not.
     pub(crate) fn may_have_below(&self, directory: &str) -> bool {
         self.reaches_into(directory, false)
     }

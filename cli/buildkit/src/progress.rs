@@ -1,4 +1,4 @@
-//! What BuildKit tells of a build while it goes on.
+//! Build progress from BuildKit: steps, transfer counters, log output, warnings and the source location of an error.
 
 use std::collections::HashMap;
 
@@ -12,17 +12,17 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tonic::Status;
 
-/// What an error says of the place that it is about; its value is JSON.
+/// The type of the error detail that holds the source location; its value is JSON.
 const SOURCE: &str = "github.com/moby/buildkit/errdefs.Source+json";
 
-/// What is new about a build.
+/// One progress update of a build.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BuildNews {
     /// Steps that have begun, gone on or ended.
     pub steps: Vec<BuildStep>,
     /// What steps count: what is sent, fetched or written.
     pub counts: Vec<StepCount>,
-    /// What programs have said.
+    /// Log output of steps.
     pub output: Vec<StepOutput>,
     /// What is wrong with the Dockerfile, and no failure: the step and the warning.
     pub warnings: Vec<(String, String)>,
@@ -33,7 +33,7 @@ pub struct BuildNews {
 /// A step of a build.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BuildStep {
-    /// By which it is told apart.
+    /// Its unique id.
     pub id: String,
     /// As the Dockerfile has it.
     pub name: String,
@@ -58,9 +58,9 @@ pub struct StepCount {
     pub name: String,
     /// How much there is by now.
     pub current: u64,
-    /// How much there will be; 0 where nobody knows.
+    /// The expected total; 0 if unknown.
     pub total: u64,
-    /// When it was told.
+    /// When it was reported.
     pub at: Option<Timestamp>,
     /// When it began.
     pub started: Option<Timestamp>,
@@ -68,7 +68,7 @@ pub struct StepCount {
     pub completed: Option<Timestamp>,
 }
 
-/// What the program of a step has said.
+/// Log output of a step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StepOutput {
     /// The step.
@@ -151,7 +151,7 @@ impl BuildNews {
     }
 }
 
-/// An object without what says nothing, as Go leaves it out.
+/// Removes empty fields from an object, like Go's `omitempty`.
 fn said(mut object: Value) -> Value {
     if let Value::Object(fields) = &mut object {
         fields.retain(|_, value| {
@@ -161,7 +161,7 @@ fn said(mut object: Value) -> Value {
     object
 }
 
-/// What BuildKit answers about a result, some of it JSON in base64, as docker's clients write it down.
+/// Decodes BuildKit's exporter response, in which some values are base64 JSON, to the form that Docker's clients write.
 pub(crate) fn details(answer: HashMap<String, String>) -> Map<String, Value> {
     let read = |text: &str| {
         let value: Value = serde_json::from_slice(&STANDARD.decode(text).ok()?).ok()?;

@@ -1,8 +1,8 @@
-//! BuildKit for docker's clients: `/grpc` and `/session` of the API lead through here.
+//! Proxies the API's `/grpc` and `/session` endpoints from Docker's clients to BuildKit.
 //!
-//! Calls are passed on as they come, but for two. Docker's own BuildKit leaves an image with its daemon; `Solve` asks others for
-//! an archive of it instead. BuildKit brings archives to the session of whoever builds, which leads through here as well: this
-//! one is taken out, and the client is called for everything else.
+//! All calls pass through unchanged except two. Docker's embedded BuildKit stores an image in its daemon, so `Solve` is
+//! rewritten to export an archive instead. BuildKit sends archives to the client's session, which is also proxied here:
+//! that upload is intercepted, and all other session calls go to the client.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -55,7 +55,8 @@ type HttpResponse = hyper::Response<Body>;
 /// Images that builds under way may bring, by their session and the number of the result.
 type Awaited = HashMap<(String, usize), Weak<Export>>;
 
-/// The way of docker's clients to a BuildKit, if there is one. Images that it makes for docker's daemon come to this machine's.
+/// A proxy from Docker's clients to BuildKit, if one is configured. Images built for Docker's daemon are loaded into
+/// the local store.
 #[derive(Debug, Clone)]
 pub struct BuildRelay {
     loader: Arc<dyn ImageLoader>,
@@ -64,13 +65,13 @@ pub struct BuildRelay {
 }
 
 impl BuildRelay {
-    /// Leads to `server`.
+    /// Creates a relay to `server`.
     #[must_use]
     pub fn new(loader: impl ImageLoader, server: Option<BuildKit>) -> Self {
         Self { loader: Arc::new(loader), server, awaited: Arc::default() }
     }
 
-    /// Where clients are led to.
+    /// The BuildKit that clients are proxied to.
     ///
     /// # Errors
     /// [`ErrorKind::NotSupported`] if there is no BuildKit.
@@ -85,7 +86,8 @@ impl BuildRelay {
                 let line = Line { relay: self, channel };
                 serve(client, move |request| line.clone().answer(request)).await;
             }
-            // This docker's client tells. Were it turned away, it would start a BuildKit of its own, and not say why.
+            // Docker's client prints this error. If the connection were refused, it would silently start its own
+            // BuildKit.
             Err(error) => {
                 let refusal = Status::failed_precondition(chain_of(&error));
                 serve(client, move |_| ready(Ok(refusal.clone().into_http()))).await;
@@ -108,7 +110,7 @@ impl BuildRelay {
         self.server()?.connect().await
     }
 
-    /// Takes the images that a build brings, for as long as what is returned is held.
+    /// Registers the images that a build will export, until the returned values are dropped.
     fn await_images(&self, question: &Question) -> Vec<Arc<Export>> {
         let mut awaited = self.awaited.lock().unwrap_or_else(PoisonError::into_inner);
         awaited.retain(|_, export| export.strong_count() > 0);
@@ -121,7 +123,7 @@ impl BuildRelay {
     }
 }
 
-/// A client's way to BuildKit, which is there.
+/// A client's established connection to BuildKit.
 #[derive(Clone)]
 struct Line {
     relay: BuildRelay,
@@ -159,7 +161,7 @@ impl Line {
         Ok(answer)
     }
 
-    /// A session whose client is called in the messages of its own call.
+    /// Proxies a session that is tunnelled in the messages of the client's gRPC call.
     async fn attend_by_call(
         self,
         said: Request<Streaming<BytesMessage>>,
@@ -184,7 +186,7 @@ impl Line {
         let (client, connection) = http.handshake(TokioIo::new(client)).await.map_err(|error| lost(&error))?;
         let attended = Attended { awaited: self.relay.awaited, session, client };
         let serve = |far| serve(far, move |request| attended.clone().answer(request));
-        // Cancel safe: when either has left, the other has nobody to talk to.
+        // Cancel safe: once either side has disconnected, the other is useless.
         tokio::select! {
             ended = be_called(ControlClient::new(self.channel), introduction, serve) => ended.map(drop),
             _ = connection => Ok(()),
@@ -223,7 +225,7 @@ impl Attended {
     }
 }
 
-/// How BuildKit is told of a session. Images can be brought there, whatever the client takes itself.
+/// The metadata that announces a session to BuildKit. It always offers the export method, even if the client does not.
 fn introduction(headers: &HeaderMap) -> MetadataMap {
     let is_about = |name: &str| ABOUT_SESSION.iter().any(|beginning| name.starts_with(beginning));
     let said = headers.iter().filter(|(name, _)| is_about(name.as_str()));
@@ -243,7 +245,7 @@ async fn serve<F>(
     http.initial_connection_window_size(WINDOW).max_header_list_size(HEADER_BYTES_MAX);
     let service = hyper::service::service_fn(answer);
     if let Err(error) = http.serve_connection(TokioIo::new(connection), service).await {
-        tracing::debug!(%error, "a builder has hung up");
+        tracing::debug!(%error, "a build connection closed with an error");
     }
 }
 

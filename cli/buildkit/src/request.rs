@@ -28,15 +28,15 @@ pub struct BuildImage {
     pub squash: bool,
     /// Whether only errors are told.
     pub quiet: bool,
-    /// Who to be at registries, as a file says it (containers-auth.json(5)), in place of the caller's own files.
+    /// Registry credentials in containers-auth.json(5) format, used instead of the caller's own files.
     pub logins: Option<String>,
     /// `skep`, which makes the containers of the steps as an OCI runtime. Without it, buildah looks for another.
     pub runtime: Option<PathBuf>,
 }
 
 impl BuildImage {
-    /// Who a user is at the registries of the images that this stands on, and of its cache, as a file says it: needed where programs keep that for
-    /// him, as buildah does not ask them all.
+    /// The user's credentials for the registries of the base images and the cache, as the content of an auth file.
+    /// Needed if credential helpers store them, because buildah does not query all helpers.
     ///
     /// # Errors
     /// A file of credentials cannot be read or understood.
@@ -47,7 +47,7 @@ impl BuildImage {
         Ok(credentials.written_out(&images.map(|image| image.domain().to_owned()).collect())?)
     }
 
-    /// What was said with a flag.
+    /// The values given for a flag.
     pub fn values(&self, option: &str) -> impl Iterator<Item = &str> {
         self.options.iter().filter(move |(name, _)| name == option).map(|(_, value)| value.as_str())
     }

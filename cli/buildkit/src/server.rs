@@ -1,4 +1,4 @@
-//! The way to a BuildKit: addresses and certificates as `buildctl` has them.
+//! Connects to a BuildKit daemon, with addresses and TLS certificates in `buildctl`'s format.
 
 use std::fs;
 use std::io::ErrorKind as IoErrorKind;
@@ -12,7 +12,7 @@ use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
 
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A build may say nothing for hours: after so long a silence its machine is asked whether it is still there, so many times.
+/// A build may be silent for hours, so TCP keepalive detects a dead host.
 const SILENCE: Duration = Duration::from_secs(15);
 const QUESTIONS: u32 = 4;
 
@@ -21,8 +21,8 @@ const QUESTIONS: u32 = 4;
 pub struct BuildKit {
     /// `unix://PATH` or `tcp://HOST:PORT`.
     pub address: String,
-    /// A directory with the certificate of who vouches for the server (`ca.pem` or `ca.crt`) and, where it wants to know who
-    /// calls, a certificate with its key (`cert.pem` and `key.pem`, or `tls.crt` and `tls.key`). Without it there is no TLS.
+    /// A directory with the CA certificate (`ca.pem` or `ca.crt`) and, if the server requires client authentication, a
+    /// certificate and key (`cert.pem` and `key.pem`, or `tls.crt` and `tls.key`). Without it, TLS is off.
     pub certificates: Option<PathBuf>,
     /// The server's name in its certificate, where that is not the address'.
     pub server_name: Option<String>,
@@ -41,7 +41,8 @@ impl BuildKit {
 
     fn endpoint(&self) -> Result<Endpoint> {
         let unusable = || {
-            let message = format!("{:?} is no address of BuildKit: use unix://PATH or tcp://HOST:PORT", self.address);
+            let message =
+                format!("{:?} is not a valid BuildKit address: use unix://PATH or tcp://HOST:PORT", self.address);
             Error::bad_argument(message)
         };
         if self.address.starts_with("unix://") {

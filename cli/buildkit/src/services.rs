@@ -1,5 +1,5 @@
-//! What BuildKit may ask of whoever builds, beside files: credentials for registries, secrets, what comes over the standard
-//! input, and whether anybody is still there.
+//! The BuildKit session services other than file transfer: registry credentials, secrets, upload of standard input and
+//! health checks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,10 +32,10 @@ use skep_base::error::Error;
 /// Where docker.io answers, and by which name BuildKit asks for its credentials.
 const DOCKER_HUB: &str = "registry-1.docker.io";
 
-/// What a build may know, and no image holds.
+/// A secret that build steps can read and that is not stored in the image.
 #[derive(Clone, PartialEq, Eq)]
 pub enum BuildSecret {
-    /// This.
+    /// A literal value.
     Value(Vec<u8>),
     /// What is in a file when it is needed.
     File(PathBuf),
@@ -61,7 +61,7 @@ impl Auth for Accounts {
         let registry = if host == DOCKER_HUB { "docker.io".to_owned() } else { host };
         let found = aside(move || Ok(files.find(&registry, "")?)).await.map_err(|error| refusal(&error))?;
         if let Some(trouble) = found.trouble {
-            tracing::warn!(trouble, "BuildKit gets no credentials");
+            tracing::warn!(trouble, "cannot get registry credentials for BuildKit");
         }
         let known = found.credentials.unwrap_or_default();
         Ok(Response::new(match known.identity_token {
@@ -89,9 +89,9 @@ impl Auth for Accounts {
     }
 }
 
-/// Upon which BuildKit asks for the credentials.
+/// On this error, BuildKit falls back to requesting the credentials.
 fn without_tokens() -> Status {
-    Status::unimplemented("no tokens are fetched here")
+    Status::unimplemented("fetching tokens is not supported")
 }
 
 /// Secrets by their names.
@@ -114,7 +114,7 @@ impl Secrets for Known {
     }
 }
 
-/// What came over the standard input, for who takes it first.
+/// Serves standard input to the first request for it.
 pub(crate) struct Input(pub Mutex<Option<Box<dyn Read + Send>>>);
 
 #[tonic::async_trait]
@@ -123,7 +123,8 @@ impl Upload for Input {
 
     async fn pull(&self, _: Request<Streaming<BytesMessage>>) -> Result<Response<Self::PullStream>, Status> {
         let input = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let input = input.ok_or_else(|| Status::not_found("there is nothing to be sent, or not any more"))?;
+        let input =
+            input.ok_or_else(|| Status::not_found("no build context on standard input, or it was already sent"))?;
         Ok(Response::new(sending(|sender| async move {
             let give = move |data| sender.blocking_send(BytesMessage { data }).is_ok();
             aside(move || in_parts(input, give).map_err(Error::Pipe)).await.map_err(|error| refusal(&error))
@@ -131,7 +132,7 @@ impl Upload for Input {
     }
 }
 
-/// That we are here. BuildKit asks every few seconds, and cancels the build of who does not answer.
+/// Answers health checks. BuildKit sends one every few seconds and cancels the build if there is no response.
 #[derive(Debug)]
 pub(crate) struct Here;
 

@@ -1,4 +1,4 @@
-//! The session of a build: over a call of ours, BuildKit calls the services that it needs here.
+//! A BuildKit session: a gRPC stream opened by skep, over which BuildKit calls back the services that a build needs.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -34,7 +34,7 @@ use super::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX, WINDOW};
 
 /// Bytes on their way between a service and the call.
 pub(crate) const BUFFER: usize = 256 << 10;
-/// By what a session is introduced: its name, and each call that may be made in it.
+/// The headers that announce a session: its id, and each method that it offers.
 pub(crate) const SESSION: &str = "x-docker-expose-session-uuid";
 pub(crate) const METHOD: &str = "x-docker-expose-session-grpc-method";
 /// The calls that BuildKit may make: it makes no other.
@@ -49,10 +49,10 @@ const METHODS: [(&str, &str); 8] = [
     (health_server::SERVICE_NAME, "Check"),
 ];
 
-/// What a build finds at the one who wants it.
+/// The resources that a client offers to its build.
 pub(crate) struct Session {
     pub id: String,
-    /// Of sessions with the same one, BuildKit has each send only what is new.
+    /// The shared key. Sessions with the same key send only changed files.
     pub shared: String,
     pub directories: BTreeMap<String, Directory>,
     pub input: Option<Box<dyn Read + Send>>,
@@ -87,7 +87,7 @@ impl Session {
     fn introduction(&self) -> Result<MetadataMap, Status> {
         let value = |text: &str| {
             let value = text.parse::<MetadataValue<Ascii>>();
-            value.map_err(|_| Status::internal("the session cannot be named"))
+            value.map_err(|_| Status::internal("invalid session metadata"))
         };
         let mut metadata = MetadataMap::new();
         metadata.insert(SESSION, value(&self.id)?);
@@ -99,10 +99,11 @@ impl Session {
     }
 }
 
-/// Opens a session, in which BuildKit calls over a call of ours: `serve` is given the end where it is answered.
+/// Opens a session, in which BuildKit's calls are tunnelled over a gRPC stream. `serve` gets the server end of the
+/// tunnel.
 ///
 /// # Errors
-/// Always in the end: BuildKit is gone, or nobody answers it any more.
+/// Always fails eventually: BuildKit disconnected, or `serve` ended.
 pub(crate) async fn be_called<S: Future>(
     mut control: ControlClient<Channel>,
     introduction: MetadataMap,
@@ -112,7 +113,7 @@ pub(crate) async fn be_called<S: Future>(
     let (said, mut heard) = split(near);
     let request = Request::from_parts(introduction, Extensions::default(), messages_of(said));
     let mut calls = bytes_of(control.session(request).await?.into_inner(), |part| part.data);
-    // Cancel safe: when either has ended, the other has nobody to talk to.
+    // Cancel safe: once either side has ended, the other is useless.
     tokio::select! {
         _ = serve(far) => {}
         _ = copy(&mut calls, &mut heard) => {}

@@ -1,6 +1,7 @@
-//! What docker's clients ask of docker's own BuildKit, in words that every BuildKit knows.
+//! Rewrites the solve requests that Docker's clients send to Docker's embedded BuildKit, so that any BuildKit accepts
+//! them.
 //!
-//! Only what has to be is changed, in the messages as they came: clients may say more in them than this program knows.
+//! The encoded messages are patched only where necessary, because clients may send fields that skep does not know.
 
 use std::collections::HashMap;
 
@@ -16,7 +17,7 @@ use super::attributes::names;
 
 /// A result that docker's BuildKit leaves with its daemon.
 const IMAGE_HERE: &str = "moby";
-/// What is asked for in its place. Docker's own archives have no room for several platforms, nor for how an image was built.
+/// The exporter used instead. Docker's archive format cannot hold several platforms or build provenance.
 const ARCHIVE: &str = "oci";
 /// The fields of `SolveRequest` that say what becomes of the results.
 const RESULTS: [u32; 3] = [3, 4, 13];
@@ -28,18 +29,18 @@ const DIGEST: &str = "containerimage.digest";
 pub(crate) struct Question {
     /// The message for BuildKit.
     pub message: Vec<u8>,
-    /// Who is asked for what the build needs.
+    /// The id of the session that serves the build's inputs.
     pub session: String,
     /// The results that come to this machine: their numbers, and what they may be called.
     pub images: Vec<(usize, Vec<Reference>)>,
 }
 
 impl Question {
-    /// Reads what a client asks, and has images for its daemon come as archives. Where one is to be pushed, the client has the
-    /// daemon do so afterwards.
+    /// Decodes a client's request and replaces exports to the daemon by archive exports. If an image is to be pushed,
+    /// the client asks the daemon for that afterwards.
     ///
     /// # Errors
-    /// The message is none.
+    /// The message cannot be decoded.
     pub(crate) fn read(message: Vec<u8>) -> Result<Self, DecodeError> {
         let asked = SolveRequest::decode(message.as_slice())?;
         let mut results = asked.exporters;
@@ -91,14 +92,14 @@ fn without(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
     Ok(kept)
 }
 
-/// What is said behind BuildKit's answer to a [`Question`], and replaces what that calls the image: here it goes by its
-/// configuration.
+/// Bytes to append to BuildKit's response to a [`Question`]. They override the image's digests with the local id, which
+/// is the digest of its configuration.
 pub(crate) fn named(image: ImageId) -> Vec<u8> {
     let exporter_response = HashMap::from([CONFIG_DIGEST, DIGEST].map(|key| (key.to_owned(), image.to_string())));
     SolveResponse { exporter_response }.encode_to_vec()
 }
 
-/// Messages as they come.
+/// A gRPC codec that passes messages through undecoded.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AsIs;
 

@@ -1,4 +1,4 @@
-//! One form for what may be written in several: the long syntaxes. What is merged, and what is read, has no other.
+//! Normalizes Compose short syntax to long syntax, the only form that merging and deserialization see.
 
 use skep_common::shell_words;
 
@@ -8,7 +8,7 @@ use crate::short_syntax;
 
 type Change = fn(Node) -> Result<Node>;
 
-/// The keys of a service that have a short form, and what makes it long.
+/// The service keys that have a short syntax, and the function that expands each.
 const SERVICE: &[(&str, Change)] = &[
     ("annotations", texts),
     ("build", build),
@@ -56,7 +56,7 @@ const BUILD: &[(&str, Change)] = &[
 
 const RESOURCE: &[(&str, Change)] = &[("labels", texts)];
 
-/// Makes everything in a document long.
+/// Expands all short syntax in a document.
 ///
 /// # Errors
 /// A short form that cannot be read.
@@ -75,7 +75,7 @@ pub(crate) fn document(document: &mut Node) -> Result<()> {
 }
 
 impl Node {
-    /// Becomes something else, with the mark that it has.
+    /// Replaces the node with the result of `change`, keeping its merge mark.
     fn mark_kept(&mut self, change: impl FnOnce(Node) -> Result<Node>) -> Result<()> {
         let mark = self.mark;
         if mark == Mark::Reset {
@@ -140,7 +140,7 @@ fn resource(node: Node) -> Result<Node> {
     Ok(node)
 }
 
-/// A text is a list of one.
+/// Wraps a scalar in a one-element list.
 fn list(node: Node) -> Result<Node> {
     let place = node.place.clone();
     match node.value {
@@ -173,7 +173,7 @@ fn texts(node: Node) -> Result<Node> {
     pairs(node, |place| Node::text(place, ""))
 }
 
-/// A name alone has no value: of a variable, it is the caller's.
+/// A bare name has no value; a variable then takes it from the caller's environment.
 fn variables(node: Node) -> Result<Node> {
     pairs(node, |place| Node::new(place, Value::Null))
 }
@@ -310,7 +310,7 @@ fn hosts(node: Node) -> Result<Node> {
     Ok(Node::new(&place, Value::List(lines)))
 }
 
-/// `all`, or what is wanted of them.
+/// `all`, or a list of device requests.
 fn gpus(node: Node) -> Result<Node> {
     match node.as_text() {
         Some("all") => {

@@ -1,4 +1,4 @@
-//! Files of variables: `.env` and those of `env_file`. Passwords are kept in them, so an error names its line and quotes no value.
+//! Parses `.env` and `env_file` files. They hold passwords, so an error names the line and never quotes a value.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::location::{Error, Place, Result, Warning};
 use crate::node::Extent;
 use crate::{Environment, text};
 
-const NO_STATEMENT: &str = "the line is no NAME=VALUE";
+const NO_STATEMENT: &str = "the line is not in NAME=VALUE format";
 
 /// Adds the variables of a file to `found`, which holds those of earlier files. Values may refer to `environment`, or else to `found`.
 /// A name alone has the value that it has in `environment`.
@@ -55,7 +55,7 @@ pub(crate) fn read(
 /// The variables of a file whose values are taken as they are (`format: raw`), as docker's `--env-file` does.
 ///
 /// # Errors
-/// A line that is none.
+/// A line is not a variable definition.
 pub(crate) fn read_raw(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
     let mut found = Environment::new();
     for (index, line) in text.strip_prefix('\u{feff}').unwrap_or(text).lines().map(str::trim_start).enumerate() {
@@ -75,7 +75,7 @@ pub(crate) fn read_raw(file: &str, text: &str, environment: &Environment) -> Res
     Ok(found)
 }
 
-/// What is left from the next statement on.
+/// Skips whitespace and comments, and returns the input from the next statement on.
 fn next<'a>(rest: &mut &'a str) -> Option<&'a str> {
     loop {
         *rest = rest.trim_start();

@@ -1,4 +1,4 @@
-//! `$NAME` and `${NAME…}` in texts, with what stands in for a variable that is not set.
+//! Variable interpolation: `$NAME` and `${NAME…}`, with defaults, alternatives and required variables.
 
 use std::collections::BTreeSet;
 
@@ -6,13 +6,13 @@ use crate::Environment;
 use crate::location::{Error, Place, Result, Warning};
 use crate::node::{BYTES_MAX, Node, Value};
 
-/// How deep words may stand in for each other.
+/// Maximum nesting depth of `${…}` expressions.
 const DEPTH_MAX: usize = 32;
 
 /// Puts values in place of variables' names.
 pub(crate) struct Interpolation<'a> {
     environment: &'a Environment,
-    /// Names that have no value, and nothing that stands in for it.
+    /// Variables that are unset and have no default.
     missing: BTreeSet<String>,
     /// An error does not quote the text.
     is_discreet: bool,
@@ -30,10 +30,10 @@ impl<'a> Interpolation<'a> {
         Self { is_discreet: true, ..Self::new(environment) }
     }
 
-    /// Does it in every text of a document; returns what its user should know.
+    /// Interpolates every string in a document and returns the warnings.
     ///
     /// # Errors
-    /// A text that names no variable after its `${`, or a variable that has to be set and is not.
+    /// A `${` is not followed by a variable name, or a required variable is unset.
     pub(crate) fn document(environment: &'a Environment, document: &mut Node) -> Result<Vec<Warning>> {
         let mut warnings = Vec::new();
         let mut interpolation = Self::new(environment);
@@ -96,7 +96,7 @@ impl<'a> Interpolation<'a> {
                 rest = after.strip_prefix('}').unwrap_or(after);
             } else {
                 let (name, after) = after.split_at(name_length(after));
-                // Before anything else it is a sign as others: `$(date)`, `^word$`.
+                // Before any other character, `$` is literal: `$(date)`, `^word$`.
                 out.push_str(&if name.is_empty() { "$".to_owned() } else { self.value(name) });
                 rest = after;
             }
@@ -109,7 +109,7 @@ impl<'a> Interpolation<'a> {
         Ok(out)
     }
 
-    /// What is between braces: a name, and what to do without its value. `None` for what is neither.
+    /// Expands the contents of `${…}`: a name and an optional operator. `None` if the syntax is invalid.
     fn braced(&mut self, inner: &str, depth: usize) -> Result<Option<String>, String> {
         let (name, rest) = inner.split_at(name_length(inner));
         if name.is_empty() {

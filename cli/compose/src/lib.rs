@@ -1,4 +1,5 @@
-//! The Compose specification: from files as people have them to a model that can be run.
+//! A loader for the Compose specification: parses, interpolates, merges and validates Compose files into a project
+//! model.
 //!
 //! ```text
 //! files ─ yaml ─ interpolate ─ canonical ─ extends, include ─ merge ─ read ─ Project
@@ -8,9 +9,10 @@
 //! no network, no environment of its own.
 //!
 //! Invariants:
-//! - **Everything knows its line**: an error, a warning, and whatever a caller cannot honour ([`Project::place`]).
+//! - **Everything has a source position**: errors, warnings, and keys that a caller does not support
+//!   ([`Project::place`]).
 //! - **No key is dropped in silence**: one that the specification does not know is an error.
-//! - What reads a hostile file is bounded in depth and in size.
+//! - Parsing is bounded in depth and size, so a malicious file cannot exhaust resources.
 
 mod canonical;
 mod dotenv;

@@ -1,4 +1,5 @@
-//! From files to one project: documents are read, completed, extended by others, and merged.
+//! Loads a project from Compose files: reads and interpolates the documents, resolves `extends` and `include`, and
+//! merges them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,10 +14,10 @@ use crate::paths::Base;
 use crate::project::{self, Project};
 use crate::{Environment, canonical, dotenv, merge, short_syntax, yaml};
 
-/// The file beside a project whose variables complete its texts.
+/// The file in the project directory that supplies variables for interpolation.
 const ENV_FILE: &str = ".env";
 
-/// The variable by which texts name the project.
+/// The variable that holds the project name.
 const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// Reads a file.
@@ -28,23 +29,23 @@ pub struct Request<'a> {
     pub files: Vec<PathBuf>,
     /// The project's directory, absolute: paths in its files are beside it.
     pub directory: PathBuf,
-    /// The project's name; else its files say it, or its directory does.
+    /// The project name. Defaults to `name` in the files, then to the directory's name.
     pub name: Option<String>,
     /// The caller's variables.
     pub environment: Environment,
     /// Files of variables in the place of `.env`.
     pub env_files: Vec<PathBuf>,
-    /// Whose services are there, too; `*` stands for all.
+    /// Enabled profiles; `*` enables all.
     pub profiles: Vec<String>,
-    /// Services that are there whatever their profiles.
+    /// Services that are enabled regardless of their profiles.
     pub services: Vec<String>,
-    /// Leave variables' names in texts.
+    /// Skips interpolation.
     pub is_raw: bool,
     /// Reads a file.
     pub read: Read<'a>,
 }
 
-/// A project, and what its user should know of its files.
+/// A loaded project and its warnings.
 #[derive(Debug)]
 pub struct Loaded {
     /// The project.
@@ -56,7 +57,7 @@ pub struct Loaded {
 /// Reads a project.
 ///
 /// # Errors
-/// A file cannot be read, or says what cannot be: with its name and line.
+/// A file cannot be read or is invalid. The error has its name and line.
 pub fn load(request: &Request<'_>) -> Result<Loaded> {
     let mut loader = Loader { request, warnings: Vec::new(), includes: Includes::default(), copied: Extent::default() };
     let mut environment = request.environment.clone();
@@ -91,10 +92,10 @@ fn unreadable(path: &Path, failure: &io::Error) -> Error {
     Error::new(format!("open {}: {words}", path.display()))
 }
 
-/// Adds to the caller's variables what files say of others: those that are named, or the one that may be in the directory.
+/// Adds variables from the `named` env files, or else from `.env` in `directory`. Existing variables take precedence.
 ///
 /// # Errors
-/// A file that is named cannot be read, or has a line that is none.
+/// A named file cannot be read or has an invalid line.
 pub fn complete(environment: &mut Environment, directory: &Path, named: &[PathBuf], read: Read<'_>) -> Result<()> {
     read_env_files(environment, directory, named, read, &mut Vec::new())
 }
@@ -141,7 +142,7 @@ impl Loader<'_> {
         Base { directory: directory.to_owned(), home }
     }
 
-    /// The project's name, which texts may have in them before everything else is known.
+    /// Determines the project name. It is needed first, because interpolation can refer to it.
     fn name(&self, environment: &Environment) -> Result<String> {
         if let Some(name) = &self.request.name {
             return Ok(name.clone());
@@ -159,7 +160,7 @@ impl Loader<'_> {
             }
         }
         match name.unwrap_or_else(|| project::name_of(&self.request.directory)) {
-            name if name.is_empty() => Err(Error::new("project name must not be empty: say one with --project-name")),
+            name if name.is_empty() => Err(Error::new("project name must not be empty: set one with --project-name")),
             name => Ok(name),
         }
     }
@@ -195,7 +196,7 @@ impl Loader<'_> {
         Ok(documents)
     }
 
-    /// Takes out what says nothing any more.
+    /// Removes the obsolete `version` key, with a warning.
     fn leave_out(&mut self, tree: &mut Node) {
         let Some(top) = tree.as_map_mut() else { return };
         let place = top.entry("version").map(|Entry { place, .. }| place.clone());

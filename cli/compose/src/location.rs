@@ -1,4 +1,4 @@
-//! Where something was written, and what is wrong there.
+//! Source positions (file and line), and the errors and warnings that carry them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// What the user should know of a file that can be used all the same.
+/// A problem that does not prevent the file from being used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Warning {
     /// Where it is written.
@@ -45,7 +45,7 @@ impl fmt::Display for Warning {
     }
 }
 
-/// Why files are no project.
+/// Why the files are not a valid project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
     place: Option<Place>,
@@ -55,23 +55,23 @@ pub struct Error {
 }
 
 impl Error {
-    /// Something that is wrong with the whole.
+    /// An error without a source position.
     pub fn new(message: impl Into<String>) -> Self {
         Self { place: None, path: Vec::new(), message: message.into() }
     }
 
-    /// Something that is wrong at a place.
+    /// An error at a source position.
     pub fn at(place: &Place, message: impl Into<String>) -> Self {
         Self::new(message).placed(place)
     }
 
-    /// Says where it is, unless that is known better already.
+    /// Sets the source position, unless a more precise one is already set.
     pub(crate) fn placed(mut self, place: &Place) -> Self {
         self.place.get_or_insert_with(|| place.clone());
         self
     }
 
-    /// Says below which key it is.
+    /// Prepends `key` to the error's key path.
     pub(crate) fn below(mut self, key: &str) -> Self {
         self.path.push(key.to_owned());
         self

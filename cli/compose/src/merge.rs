@@ -1,5 +1,5 @@
-//! One document over another, by the specification's rules: mappings by key, lists one after the other, but for what a later
-//! file says anew.
+//! Merges Compose documents by the specification's rules: mappings merge by key and lists are concatenated, except for
+//! values that a later file replaces.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -55,7 +55,8 @@ fn maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {
     Ok(below)
 }
 
-/// Whether the later file's value is the whole of it. Of a variable, no value is one: the caller's.
+/// Whether the later file's value replaces the earlier one entirely. For a variable, null is a value too: it selects
+/// the caller's.
 fn is_replaced(path: &[&str]) -> bool {
     matches!(
         path,
@@ -72,7 +73,7 @@ fn is_another_driver(path: &[&str], below: &Map, above: &Map) -> bool {
     matches!(path, ["services", _, "logging"]) && matches!(drivers, (Some(below), Some(above)) if below != above)
 }
 
-/// Leaves nothing of what only mattered while files were merged: marks, and the former of two things in one place.
+/// Finishes a merge: applies and clears the merge marks, and keeps the later of two list items with the same key.
 pub(crate) fn settle(node: &mut Node, path: &[&str]) {
     node.mark = Mark::None;
     match &mut node.value {
@@ -111,7 +112,7 @@ fn unique(list: Vec<Node>, identity: Identity) -> Vec<Node> {
     kept
 }
 
-/// By what the things in a list are told apart, if there is to be only one of each.
+/// The function that identifies items of the list at `path`, if they must be unique.
 fn identity(path: &[&str]) -> Option<Identity> {
     let text = |item: &Node| item.as_text().unwrap_or_default().to_owned();
     Some(match path {

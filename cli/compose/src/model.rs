@@ -1,4 +1,4 @@
-//! What a project consists of, in the specification's words and in its long syntaxes.
+//! The Compose project model, with the specification's field names and long syntax.
 #![allow(missing_docs)] // The fields' documentation is the specification's: https://github.com/compose-spec/compose-spec
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ pub type Texts = BTreeMap<String, String>;
 /// Variables by name; without a value it is not set.
 pub type Variables = BTreeMap<String, Option<String>>;
 
-/// Everything that is written at the top, but for what is gone once the files are one.
+/// The top-level keys that remain after the files are merged.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Model {
@@ -26,7 +26,7 @@ pub struct Model {
     pub models: BTreeMap<String, Value>,
 }
 
-/// One service. What nobody here can honour is kept as it is written.
+/// One service. Keys that skep does not support are kept as written.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Service {
@@ -204,7 +204,7 @@ impl Default for Dependency {
     }
 }
 
-/// What another service has to be first.
+/// The state that a dependency must reach first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     #[default]
@@ -281,7 +281,7 @@ pub struct DiscreteResource {
     pub value: i64,
 }
 
-/// Devices by what they can do; -1 of them are all.
+/// A request for devices by capability. A count of -1 means all.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeviceRequest {
@@ -381,7 +381,7 @@ pub struct Port {
     pub app_protocol: Option<String>,
 }
 
-/// A program that runs in a container that has started, or is to stop.
+/// A command that runs in a container after it starts or before it stops.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hook {

@@ -1,4 +1,4 @@
-//! A document as a tree that remembers where everything was written.
+//! A YAML document tree in which every value has its source position.
 
 use crate::location::{Error, Place};
 
@@ -16,9 +16,9 @@ pub(crate) enum Mark {
     /// It is merged.
     #[default]
     None,
-    /// `!reset`: neither is there.
+    /// `!reset`: removes both values.
     Reset,
-    /// `!override`: only this one is there.
+    /// `!override`: replaces the earlier value.
     Override,
 }
 
@@ -55,7 +55,7 @@ impl Extent {
 pub(crate) enum Value {
     #[default]
     Null,
-    /// Whatever is written as a word: who reads it knows whether it is to be a number.
+    /// Any scalar. The consumer decides whether to parse it as a number.
     Text(String),
     List(Vec<Node>),
     Map(Map),
@@ -73,14 +73,14 @@ pub(crate) struct Entry {
     pub(crate) value: Node,
 }
 
-/// The same is the same wherever it is written.
+/// Equality ignores the source position.
 impl PartialEq for Node {
     fn eq(&self, other: &Self) -> bool {
         self.value == other.value
     }
 }
 
-/// The order is how it was written, not what it says.
+/// Equality ignores the order of keys.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
         self.0.len() == other.0.len() && self.0.iter().all(|entry| other.entry(&entry.key) == Some(entry))
@@ -210,7 +210,7 @@ impl Node {
         }
     }
 
-    /// It should be something else.
+    /// The error for a value that is not of the `expected` type.
     pub(crate) fn not(&self, expected: &str) -> Error {
         Error::at(&self.place, format!("must be {expected}, not {}", self.kind()))
     }

@@ -1,18 +1,18 @@
-//! Services in an order in which each comes after those that it needs.
+//! Topological sort of services by their dependencies.
 
 use std::collections::BTreeMap;
 
-/// What is known of a service on the way.
+/// A service's state in the depth-first search.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Seen {
     Open,
     Done,
 }
 
-/// The names, those first that others need; otherwise by name.
+/// Sorts dependencies before their dependents, and otherwise by name.
 ///
 /// # Errors
-/// Services that need each other: the circle.
+/// A dependency cycle, as the services in it.
 pub(crate) fn sorted<'a>(needs: &BTreeMap<&'a str, Vec<&'a str>>) -> Result<Vec<&'a str>, Vec<&'a str>> {
     let (mut seen, mut sorted) = (BTreeMap::new(), Vec::new());
     for &name in needs.keys() {

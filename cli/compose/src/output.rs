@@ -1,4 +1,4 @@
-//! A project as one file: what `config` prints.
+//! Renders a project as a single document, for the `config` command.
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -25,7 +25,7 @@ const OWN: [&str; 13] = [
     "entrypoint",
 ];
 
-/// Keys by which a no says something.
+/// Keys for which `false` is meaningful and is printed.
 const ANSWERS: [&str; 6] = ["attach", "create_host_path", "enable_ipv4", "enable_ipv6", "init", "required"];
 
 /// Everything in its long form; what is not said is left out.
@@ -52,7 +52,7 @@ pub(crate) fn whole(project: &Project, tree: &Node) -> Result<Value> {
     Ok(Value::Object(top))
 }
 
-/// Has no `$` taken for the beginning of a variable's name. In keys none is.
+/// Escapes `$` in values so that it is not interpolated. Keys are never interpolated.
 pub(crate) fn escape(value: &mut Value) {
     match value {
         Value::String(text) => *text = text.replace('$', "$$"),
@@ -70,7 +70,7 @@ fn value(section: &impl Serialize) -> Result<Value> {
     serde_json::to_value(section).map_err(|error| Error::new(error.to_string()))
 }
 
-/// One of several: it is there, also if it says nothing.
+/// Prunes an element of a collection, keeping it even if it is empty.
 fn item(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(text),
@@ -78,7 +78,7 @@ fn item(value: Value) -> Value {
     }
 }
 
-/// What is said by the value of a key, if anything is.
+/// Removes empty and default values. `None` if nothing remains.
 fn said(key: &str, value: Value) -> Option<Value> {
     match value {
         Value::Null => None,

@@ -1,10 +1,10 @@
-//! Paths that are written relative to a file, made absolute while it is known to which.
+//! Resolves relative paths in a Compose file to absolute ones, before merging loses track of the file they came from.
 
 use std::path::{Component, Path, PathBuf};
 
 use crate::node::{Node, Value};
 
-/// Beside what directory paths are, and where `~` leads.
+/// The directory that relative paths are resolved against, and the home directory for `~`.
 #[derive(Debug, Clone)]
 pub(crate) struct Base {
     pub(crate) directory: PathBuf,
@@ -22,14 +22,14 @@ impl Base {
         })
     }
 
-    /// Everything in a document that is a path of this machine.
+    /// Resolves every host path in a document.
     pub(crate) fn document(&self, document: &mut Node) {
         each(document, "services", |service| self.service(service));
         for kind in ["secrets", "configs"] {
             each(document, kind, |blob| self.field(blob, "file"));
         }
         each(document, "volumes", |volume| {
-            // A directory in the place of a volume of the driver `local`.
+            // A volume of the `local` driver that bind-mounts a directory.
             if let Some(options) = field(volume, "driver_opts")
                 && options.text_of("o").split(',').any(|option| option == "bind")
             {
@@ -38,7 +38,8 @@ impl Base {
         });
     }
 
-    /// Has what names no context be built from this directory. For a whole project: one of its files may leave it to another.
+    /// Defaults each build's context to this directory. Apply it to the merged project: one file may leave the context
+    /// to another.
     pub(crate) fn complete_builds(&self, project: &mut Node) {
         each(project, "services", |service| {
             let Some(build) = field(service, "build").filter(|build| build.get("context").is_none()) else { return };

@@ -1,4 +1,4 @@
-//! A project whose files have become one: what is said by saying nothing is said, and what cannot be is refused.
+//! A merged Compose project: applies defaults and profiles, and validates references between its parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::{Environment, ImagePolicy, Request, dotenv, load, order, output, read
 /// The network of services that name none.
 pub const DEFAULT_NETWORK: &str = "default";
 
-/// The variable by which profiles are asked for where the user names none.
+/// The variable that selects profiles when the request names none.
 const PROFILES: &str = "COMPOSE_PROFILES";
 
 /// Services, and what they need.
@@ -19,15 +19,15 @@ const PROFILES: &str = "COMPOSE_PROFILES";
 pub struct Project {
     /// What it is called.
     pub name: String,
-    /// What its variables, its files or its directory call it, whatever its user does: a stack has a name of its own.
+    /// The name from the variables, files or directory, ignoring an explicit name. A stack has its own name.
     pub usual_name: String,
     /// Where it is.
     pub directory: PathBuf,
     /// Its files, as they were asked for.
     pub files: Vec<PathBuf>,
-    /// The services that are there.
+    /// The enabled services.
     pub services: BTreeMap<String, Service>,
-    /// Those whose profiles nobody has asked for.
+    /// Services whose profiles are not enabled.
     pub inactive: BTreeMap<String, Service>,
     /// Networks, by the names that the files have for them.
     pub networks: BTreeMap<String, Network>,
@@ -41,22 +41,22 @@ pub struct Project {
     tree: Node,
     /// The position of each service in `tree`, whose maps are searched linearly.
     positions: BTreeMap<String, usize>,
-    /// Variables' names are left in its texts.
+    /// The files were loaded without interpolation.
     is_raw: bool,
 }
 
-/// Where what a secret or a config holds comes from.
+/// The source of a secret's or config's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// It is there already.
+    /// It already exists.
     External,
     /// A file of this machine.
     File(PathBuf),
-    /// The project says it.
+    /// The content is given by the project.
     Text(String),
 }
 
-/// What is known beside the files.
+/// Inputs other than the files.
 pub(crate) struct Context<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) name: String,
@@ -114,7 +114,7 @@ impl Project {
         Ok(project)
     }
 
-    /// Where a key is written, by all that lead to it; of a list, only the list itself.
+    /// The source position of the key at `path`. Paths do not descend into lists.
     pub fn place(&self, path: &[&str]) -> Option<&Place> {
         match path {
             ["services", name, rest @ ..] if !rest.is_empty() => {
@@ -124,19 +124,19 @@ impl Project {
         }
     }
 
-    /// Says of a key that it cannot be honoured.
+    /// An error about the key at `path`.
     pub fn refused(&self, path: &[&str], words: impl std::fmt::Display) -> Error {
         located(&self.tree, Error::new(format!("{}: {words}", path.join("."))), path)
     }
 
-    /// The same, where it does no harm.
+    /// A warning about the key at `path`.
     pub fn warning(&self, path: &[&str], words: impl std::fmt::Display) -> Warning {
         Warning { place: self.place(path).cloned(), message: format!("{}: {words}", path.join(".")) }
     }
 
     /// The services' names, those first on which others depend.
     pub fn ordered(&self) -> Vec<&str> {
-        // A circle was refused when the project was read.
+        // Cycles were rejected when the project was loaded.
         order::sorted(&self.needs()).unwrap_or_default()
     }
 
@@ -174,7 +174,7 @@ impl Project {
     /// Where a secret or a config comes from. `kind` is `secrets` or `configs`.
     ///
     /// # Errors
-    /// It says so in no way, or names a variable that is not set.
+    /// It has no source, or names an unset variable.
     pub fn source(&self, kind: &str, key: &str, blob: &Blob) -> Result<Source> {
         match (blob, &blob.environment) {
             (Blob { external: true, .. }, _) => Ok(Source::External),
@@ -204,7 +204,7 @@ impl Project {
         Ok(format!("{:#}\n", self.whole()?))
     }
 
-    /// What is read as the same project again.
+    /// The project as a document that loads as the same project.
     fn whole(&self) -> Result<serde_json::Value> {
         let mut whole = output::whole(self, &self.tree)?;
         if !self.is_raw {
@@ -238,7 +238,7 @@ impl Project {
         Ok(())
     }
 
-    /// What has no name is called as the file calls it, after the project; what is there already has its own.
+    /// An unnamed resource is called `PROJECT_KEY`, or just `KEY` if it is external.
     fn name_resources(&mut self) {
         let project = &self.name;
         let settle = |key: &String, name: &mut String, external: bool| {
@@ -260,10 +260,15 @@ impl Project {
         for (name, service) in &self.services {
             self.check_service(name, service)?;
             if service.develop.is_some() {
-                warnings.push(self.warning(&["services", name, "develop"], "nothing is watched: it is left out"));
+                warnings.push(
+                    self.warning(
+                        &["services", name, "develop"],
+                        "watching files is not supported; this key is ignored",
+                    ),
+                );
             }
             if service.pull_refresh_after.is_some() && service.pull_policy.as_deref() != Some("refresh") {
-                let words = "it is for `pull_policy: refresh` alone";
+                let words = "applies only with `pull_policy: refresh`";
                 warnings.push(self.warning(&["services", name, "pull_refresh_after"], words));
             }
         }
@@ -317,7 +322,7 @@ impl Project {
     }
 }
 
-/// The services that are named, and what they need of those that have a profile of theirs.
+/// The named services, plus their dependencies that share one of their profiles or have none.
 fn with_their_like(services: &BTreeMap<String, Service>, named: &[String]) -> BTreeSet<String> {
     let profiles: Vec<&String> =
         named.iter().filter_map(|name| services.get(name)).flat_map(|it| &it.profiles).collect();
@@ -364,12 +369,12 @@ fn located(tree: &Node, error: Error, path: &[&str]) -> Error {
     }
 }
 
-/// Whether a service is to be restarted when another one is, or is made anew.
+/// Whether `service` restarts when `other` is restarted or recreated.
 pub fn restarts_with(service: &Service, other: &str) -> bool {
     service.depends_on.get(other).is_some_and(|dependency| dependency.restart)
 }
 
-/// Whose network, volumes or names a service uses has to be there before it.
+/// Adds a dependency on each service that this one links to, or shares a namespace or volumes with.
 fn depend_on_named(service: &mut Service) {
     let modes = [&service.network_mode, &service.ipc, &service.pid, &service.uts, &service.cgroup];
     let shared = modes.into_iter().flatten().filter_map(|mode| mode.strip_prefix("service:"));
@@ -382,7 +387,7 @@ fn depend_on_named(service: &mut Service) {
     }
 }
 
-/// Variables of files come first, those of the service over them; without a value they are the caller's.
+/// Merges `env_file` variables under the service's own. A variable without a value takes the caller's.
 fn complete_variables(
     service: &mut Service,
     environment: &Environment,
@@ -401,7 +406,9 @@ fn complete_variables(
         let known: Environment = own.chain(environment.clone()).collect();
         match file.format.as_deref() {
             Some("raw") => found.extend(dotenv::read_raw(&file.path, &text, environment)?),
-            Some(format) => return Err(Error::new(format!("unsupported env_file format {format:?}: it is raw"))),
+            Some(format) => {
+                return Err(Error::new(format!("unsupported env_file format {format:?}: only raw is supported")));
+            }
             None => dotenv::read(&file.path, &text, &known, &mut found, warnings)?,
         }
     }

@@ -1,4 +1,4 @@
-//! When the image of a service is pulled.
+//! Parses a service's `pull_policy`.
 
 use std::time::Duration;
 
@@ -17,31 +17,31 @@ pub enum ImagePolicy {
     Never,
     /// Not at all: it is built.
     Build,
-    /// When its registry was last asked for it longer ago than this.
+    /// When the registry was last checked longer ago than this.
     After(Duration),
 }
 
 impl ImagePolicy {
-    /// Of a service; `None` where it says nothing.
+    /// The policy of a service, or `None` if it sets none.
     ///
     /// # Errors
-    /// What is wrong with what it says.
+    /// The policy is invalid.
     pub fn of(service: &Service) -> Result<Option<Self>, String> {
         match (service.pull_policy.as_deref(), service.pull_refresh_after.as_deref()) {
             (None | Some(""), _) => Ok(None),
             (Some("refresh"), None) => Err("refresh needs pull_refresh_after, which says how often".to_owned()),
             (Some("refresh"), Some(text)) => match span(text) {
                 Some(age) => Ok(Some(Self::After(age))),
-                None => Err(format!("pull_refresh_after {text:?} is no duration as 12h or 1w2d")),
+                None => Err(format!("pull_refresh_after {text:?} is not a duration such as 12h or 1w2d")),
             },
             (Some(word), _) => Self::read(word).map(Some),
         }
     }
 
-    /// From the specification's word.
+    /// Parses a `pull_policy` value.
     ///
     /// # Errors
-    /// It is none.
+    /// The value is not a known policy.
     pub fn read(word: &str) -> Result<Self, String> {
         let every = |text: &str| text.strip_prefix("every_").and_then(span);
         match word {
@@ -52,7 +52,10 @@ impl ImagePolicy {
             "daily" => Ok(Self::After(Duration::from_secs(DAY))),
             "weekly" => Ok(Self::After(Duration::from_secs(7 * DAY))),
             _ => every(word).map(Self::After).ok_or_else(|| {
-                format!("{word:?} is none of always, missing, never, build, daily, weekly and every_12h or the like")
+                format!(
+                    "{word:?} is not one of always, missing, never, build, daily, weekly or every_DURATION (such \
+                         as every_12h)"
+                )
             }),
         }
     }

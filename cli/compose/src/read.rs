@@ -1,5 +1,5 @@
-//! From the tree to types: serde's side of it. Words become what the type asks for, as their writers do not tell `"3"` from `3`,
-//! and every error gets the place at which it arose.
+//! A serde `Deserializer` for the document tree. Scalars are coerced to the target type, since authors do not
+//! distinguish `"3"` from `3`, and every error gets its source position.
 
 use serde::de::value::StrDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error as _, IntoDeserializer, MapAccess, SeqAccess, Visitor};
@@ -11,7 +11,7 @@ use crate::node::{Entry, Node, Value};
 /// Reads a value of a type.
 ///
 /// # Errors
-/// It is none, or has a key that the type does not know.
+/// The node has the wrong type or an unknown key.
 pub(crate) fn read<'de, T: serde::Deserialize<'de>>(node: &'de Node) -> Result<T> {
     T::deserialize(node).map_err(|error| error.placed(&node.place))
 }
@@ -46,7 +46,7 @@ macro_rules! numbers {
 impl<'de> Deserializer<'de> for &'de Node {
     type Error = Error;
 
-    /// What is under a key that no type has: words that look like numbers or answers are those.
+    /// For untyped values: scalars that look like numbers or booleans become those.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match &self.value {
             Value::Null => visitor.visit_unit(),
@@ -165,7 +165,7 @@ impl<'de> SeqAccess<'de> for Items<'de> {
     }
 }
 
-/// Of a map; nothing is an empty one.
+/// The entries of a mapping. Null counts as empty.
 fn entries(node: &Node) -> Result<&[Entry]> {
     match &node.value {
         Value::Null => Ok(&[]),
@@ -177,7 +177,7 @@ fn entries(node: &Node) -> Result<&[Entry]> {
 struct Entries<'de> {
     left: &'de [Entry],
     current: Option<&'de Entry>,
-    /// Its keys are the specification's, beside which everybody may have his own, `x-…`.
+    /// The keys are defined by the specification, and `x-…` extension keys are skipped.
     is_open: bool,
 }
 

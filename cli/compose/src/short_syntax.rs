@@ -1,4 +1,4 @@
-//! The short syntaxes of ports, volumes and devices, made long.
+//! Expands the short syntax of ports, volumes and devices to the long syntax.
 
 use skep_common::port::{parse_range, split_protocol};
 
@@ -8,7 +8,7 @@ use crate::node::{Map, Node, Value};
 /// `[[HOST:]PUBLISHED:]TARGET[/PROTOCOL]`, of which each may be a range: a port for each.
 ///
 /// # Errors
-/// There are no such ports.
+/// The port specification is invalid.
 pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
     let invalid = |what: &str| Error::at(place, format!("invalid port {text:?}: {what}"));
     let (ports, protocol) = split_protocol(text);
@@ -32,7 +32,7 @@ pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
 /// A port in the long syntax whose `target` is a range: one like it for each.
 ///
 /// # Errors
-/// There are no such ports.
+/// The range is invalid.
 pub(crate) fn port_range(long: &Node) -> Result<Vec<Node>> {
     let invalid = |what: &str| Error::at(&long.place, format!("invalid range of ports: {what}"));
     let port = |(published, target): (String, String)| {
@@ -48,17 +48,17 @@ pub(crate) fn port_range(long: &Node) -> Result<Vec<Node>> {
     Ok(paired(long.text_of("published"), long.text_of("target"), invalid)?.into_iter().map(port).collect())
 }
 
-/// Each port of the container, after what it is published as.
+/// Pairs of published port and container port.
 fn paired(published: &str, target: &str, invalid: impl Fn(&str) -> Error) -> Result<Vec<(String, String)>> {
     let (first, last) = parse_range(target)
         .filter(|(first, _)| *first > 0)
         .ok_or_else(|| invalid(&format!("{target:?} is neither a port of the container nor a range of them")))?;
     let range = match published {
         "" => None,
-        range => Some(parse_range(range).ok_or_else(|| invalid(&format!("{range:?} is no port of the host")))?),
+        range => Some(parse_range(range).ok_or_else(|| invalid(&format!("{range:?} is not a valid host port")))?),
     };
     if range.is_some_and(|(from, to)| first != last && to - from != last - first) {
-        return Err(invalid("there are not as many ports of the host as of the container"));
+        return Err(invalid("the host and container port ranges differ in length"));
     }
     let port = |target: u16| {
         let published = match range {

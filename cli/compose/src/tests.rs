@@ -1,4 +1,4 @@
-//! The specification's rules, each by a file that follows it.
+//! Tests of the Compose specification's rules, each with an example file.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod compatibility;
@@ -59,7 +59,7 @@ fn errors_and_warnings_name_the_line() {
         ("environment: {B: \"${C:?say it}\"}", "/p/compose.yaml:4: services.web.environment.B: required variable C"),
         ("networks: [front]", "/p/compose.yaml:4: services.web.networks: service \"web\" refers to undefined network"),
         ("ports: [\"80:x\"]", "/p/compose.yaml:4: services.web.ports: invalid port \"80:x\""),
-        ("pull_policy: sometimes", "/p/compose.yaml:4: services.web.pull_policy: \"sometimes\" is none of always"),
+        ("pull_policy: sometimes", "/p/compose.yaml:4: services.web.pull_policy: \"sometimes\" is not one of always"),
         ("cpu_rt_runtime: much", "/p/compose.yaml:4: services.web.cpu_rt_runtime: time: invalid duration \"much\""),
         ("image: again", "/p/compose.yaml:4: mapping key \"image\" already defined at line 3"),
         ("depends_on: [web]", "/p/compose.yaml:4: services.web.depends_on: dependency cycle detected: web -> web"),
@@ -414,5 +414,5 @@ fn ports_in_the_long_syntax_may_be_ranges() {
     let each = "{target: 80, published: 90, mode: host}, {target: 81, published: 91, mode: host}";
     assert_eq!(ports("{target: 80-81, published: 90-91, mode: host}"), ports(each));
     assert_eq!(ports("{target: 80-81}"), ports("{target: 80}, {target: 81}"));
-    assert!(refused(&web("ports: [{target: 80-81, published: 90}]")).contains("not as many ports"));
+    assert!(refused(&web("ports: [{target: 80-81, published: 90}]")).contains("port ranges differ in length"));
 }

@@ -1,4 +1,4 @@
-//! Words that stand for amounts: read as docker reads them, and written as Compose writes them.
+//! Sizes, durations, CPU counts and file modes: parsed as Docker does, and printed as Compose does.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub struct Nanoseconds(pub i64);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Microseconds(pub i64);
 
-/// Billionths of a processor, from `0.5`.
+/// Billionths of a CPU, from `0.5`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Cpus(pub i64);
 
@@ -54,7 +54,7 @@ amounts! {
         duration::parse_nanoseconds(text).map(|time| time / 1_000).map_err(|error| error.to_string())
     }),
     Cpus: |text| limits::parse_cpus(text).map_err(|error| error.to_string()),
-    FileMode: |text| file_mode(text).ok_or_else(|| format!("{text:?} is no octal mode")),
+    FileMode: |text| file_mode(text).ok_or_else(|| format!("{text:?} is not an octal mode")),
 }
 
 /// Go's durations, which in Compose may begin with weeks and days: `1w2d3h`.
@@ -75,8 +75,8 @@ fn nanoseconds(text: &str) -> Result<i64, String> {
     }
 }
 
-/// People write `555` for what `docker stack config` writes as `365`. Without a nought before it, it is octal where that lets
-/// the owner read, and others do no more than he.
+/// Users write `555` for what `docker stack config` prints as `365`. Without a leading zero, a mode is octal if that
+/// lets the owner read and gives others no more than the owner.
 fn file_mode(text: &str) -> Option<u32> {
     let octal = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
     if text.starts_with('0') {
@@ -113,7 +113,7 @@ impl fmt::Display for Microseconds {
 }
 
 impl fmt::Display for Cpus {
-    /// Without the noughts at its end.
+    /// Without trailing zeros.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (whole, part) = (self.0 / 1_000_000_000, (self.0 % 1_000_000_000).abs());
         let part = format!("{part:09}");

@@ -1,4 +1,4 @@
-//! From the text of a file to its documents, with anchors and merge keys (`<<`) resolved.
+//! Parses YAML text into document trees, resolving anchors and merge keys (`<<`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::text;
 /// How deep values may be within others.
 const DEPTH_MAX: usize = 64;
 
-/// How many bytes are read in all for lines that lack indentation: after each, the file is read anew.
+/// The total number of bytes to parse while repairing indentation: the file is parsed again after each repair.
 const REREAD_MAX: usize = 16 << 20;
 
 /// What they are indented by.
@@ -52,7 +52,8 @@ fn repaired(text: &str, problem: &str, line: usize, column: usize) -> Option<Str
     Some(format!("{before}'-'{rest}"))
 }
 
-/// Within brackets and quotes, where it means nothing, docker asks for no indentation. YAML does: lines get what they lack.
+/// Adds the indentation that YAML requires inside brackets and quotes. It has no meaning there, and Docker does not
+/// require it.
 fn indented(text: &str) -> String {
     let mut text = text.to_owned();
     // To the parser a carriage return alone ends a line, too: its numbers would be those of other lines.
@@ -172,16 +173,16 @@ impl<'a> Reader<'a> {
 
     fn alias(&mut self, anchor: usize, depth: usize, place: &Place) -> Result<Node> {
         let Some(extent) = self.anchors.get(&anchor).map(Node::extent) else {
-            return Err(Error::at(place, "yaml: an alias stands for what it is in"));
+            return Err(Error::at(place, "yaml: an alias refers to a node that contains it"));
         };
         self.count(Extent { depth: depth + extent.depth, ..extent }, place)?;
         Ok(self.anchors.get(&anchor).cloned().unwrap_or_default())
     }
 
-    /// Takes so many more values, the deepest of them so deep.
+    /// Counts more values against the depth and size limits.
     fn count(&mut self, more: Extent, place: &Place) -> Result<()> {
         if more.depth > DEPTH_MAX {
-            return Err(Error::at(place, format!("values are more than {DEPTH_MAX} deep within others")));
+            return Err(Error::at(place, format!("values are nested more than {DEPTH_MAX} deep")));
         }
         self.size.charge(more, place)
     }

@@ -1,9 +1,9 @@
-//! The page itself: its files are in this program.
+//! The dashboard's static files, embedded in the binary.
 
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
-/// A file by its address, its type, and what is in it.
+/// A file's URL path, content type and content.
 type Asset = (&'static str, &'static str, &'static [u8]);
 
 macro_rules! assets {

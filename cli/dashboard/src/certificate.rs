@@ -1,4 +1,4 @@
-//! What the dashboard shows browsers over TLS.
+//! The dashboard's TLS certificate: loaded from files or self-signed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use skep_api::Identity;
 pub struct Certificate {
     /// What the server shows.
     pub identity: Identity,
-    /// SHA-256 of one that vouches for itself, as browsers write it: whoever trusts it has to compare.
+    /// The SHA-256 fingerprint of a self-signed certificate, in browser format, for the user to compare.
     pub fingerprint: Option<String>,
 }
 
-/// There is none.
+/// Why a certificate cannot be loaded or generated.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// A file cannot be read.
@@ -40,16 +40,16 @@ impl Certificate {
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
         let read =
             |path: &Path| fs::read(path).map_err(|source| CertificateError::Read { path: path.to_owned(), source });
-        // Which of them is wrong is not known where only both together are.
+        // An error about the pair does not say which file is wrong.
         let origin = format!("{} with {}", certificate.display(), key.display()).into();
         let identity = Identity { certificate: read(certificate)?, key: read(key)?, origin };
         Ok(Self { identity, fingerprint: None })
     }
 
-    /// One that vouches for itself, for these names and addresses. It is kept in memory alone.
+    /// Generates a self-signed certificate for these names and addresses. It is kept only in memory.
     ///
     /// # Errors
-    /// There are none such.
+    /// The names are not valid in a certificate.
     pub fn made_for(names: Vec<String>) -> Result<Self, CertificateError> {
         let said = names.join(", ");
         let made = rcgen::generate_simple_self_signed(names).map_err(|source| CertificateError::Make(said, source))?;

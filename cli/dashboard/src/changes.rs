@@ -1,4 +1,4 @@
-//! What a page may do where it was given leave: `skep dashboard --allow-changes`.
+//! Routes that modify the swarm, enabled by `skep dashboard --allow-changes`.
 
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
@@ -56,14 +56,14 @@ async fn restart(State(served): State<Served>, Path(id): Path<String>) -> Result
     .await
 }
 
-/// Changes a service on a thread that waits for it: how it is edited cannot be handed from one to another.
+/// Runs a service edit on a blocking thread, because its future is not `Send`.
 async fn edited(
     engine: Engine,
     edit: impl AsyncFnOnce(Swarm) -> skep_engine::Result<()> + Send + 'static,
 ) -> Result<()> {
     let runtime = Handle::current();
     let editing = tokio::task::spawn_blocking(move || runtime.block_on(async { edit(engine.swarm().await?).await }));
-    Ok(editing.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the change did not come to its end")))?)
+    Ok(editing.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the service update did not complete")))?)
 }
 
 #[derive(Deserialize)]

@@ -1,4 +1,4 @@
-//! Errors as pages read them: a status, and a message in JSON.
+//! Dashboard errors: an HTTP status and a JSON message.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -10,7 +10,7 @@ use skep_engine::error::chain_of;
 /// Result of a handler.
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
-/// Why a request was not done.
+/// Why a request failed.
 pub(crate) struct Failure(Error);
 
 impl From<Error> for Failure {

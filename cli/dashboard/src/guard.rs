@@ -1,10 +1,10 @@
-//! Who may see the page, and from where.
+//! Dashboard access control: bearer token, `Origin` and `Host` checks, and security headers.
 //!
-//! Browsers lend themselves to every page that they show: it may send requests here in its visitor's name, and a name of its own
-//! that leads to this address makes it one with the dashboard (DNS rebinding). So:
-//! - Whoever needs no token, as the socket lets in nobody else, has to call the place by a name that nobody else can have:
-//!   that of his own machine, from which he has a way to the socket.
-//! - A request that a page sends has to be the dashboard's own page's.
+//! Any page in a browser can send requests here on the user's behalf (CSRF), and can become same-origin by pointing its
+//! own host name at this address (DNS rebinding). So:
+//! - If no token is required because the socket itself restricts access, `Host` must be a name that an attacker cannot
+//!   own: the loopback name of the host that tunnels to the socket.
+//! - A request from a page must come from the dashboard's own origin.
 //! - The page keeps the token, and sends it with each request. A cookie would go to every port of this host, so to whatever
 //!   the swarm's services publish there.
 
@@ -21,7 +21,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::assets;
 
-/// What a page may do: nothing but with what is from here.
+/// The Content Security Policy: same-origin resources only.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
@@ -33,7 +33,7 @@ const UNKNOWN: &str = "open the whole address that `skep dashboard` has printed,
 pub struct Token(String);
 
 impl Token {
-    /// One that nobody can guess.
+    /// Generates a random token.
     #[must_use]
     pub fn random() -> Self {
         Self(URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>()))
@@ -45,7 +45,7 @@ impl Token {
         &self.0
     }
 
-    /// How long it takes says nothing of where they differ.
+    /// Compares in constant time.
     fn is(&self, given: &str) -> bool {
         let differing = self.0.bytes().zip(given.bytes()).fold(0, |seen, (own, other)| black_box(seen | (own ^ other)));
         self.0.len() == given.len() && differing == 0
@@ -61,11 +61,11 @@ impl fmt::Debug for Token {
 /// What becomes of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Verdict {
-    /// It is answered.
+    /// Allowed.
     Welcome,
-    /// Its sender has to show the token.
+    /// The token is missing or wrong.
     Unknown,
-    /// It is another place's: why.
+    /// Cross-origin, or for a foreign host name; with the reason.
     Strange(&'static str),
 }
 
@@ -85,18 +85,19 @@ impl Guard {
         if let Some(origin) = text(header::ORIGIN)
             && !origin.split_once("://").is_some_and(|(_, place)| place.eq_ignore_ascii_case(host))
         {
-            return Verdict::Strange("this was asked for by a page of another place");
+            return Verdict::Strange("cross-origin requests are not allowed");
         }
         let Some(token) = &self.token else {
             return match is_own_machine(host) {
                 true => Verdict::Welcome,
-                false => {
-                    Verdict::Strange("call the dashboard localhost: whoever has another name may be somebody else")
-                }
+                false => Verdict::Strange(
+                    "open the dashboard as localhost: other host names are rejected to prevent DNS \
+                         rebinding",
+                ),
             };
         };
         let borne = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-        // Browsers follow events, and open websockets, with nothing but an address.
+        // Browsers cannot set headers for event streams and websockets, so the token may be in the query.
         let said = address.query().into_iter().flat_map(|query| query.split('&'));
         let mut shown = borne.into_iter().chain(said.filter_map(|said| said.strip_prefix("token=")));
         // The page's own files say nothing of the swarm.

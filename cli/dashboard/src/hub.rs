@@ -1,4 +1,4 @@
-//! The one who follows the swarm for all pages, as long as there is one.
+//! Watches the swarm once for all open dashboard pages and broadcasts the changes. It runs only while a page is open.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -23,13 +23,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::event;
 use crate::snapshot::{About, News, Picture};
 
-/// How long changes are collected before pages are told: nobody reads faster.
+/// How long changes are batched before they are sent to pages.
 const BEAT: Duration = Duration::from_millis(250);
-/// What waits for a slow page; one that misses some is told the whole again.
+/// Updates queued for a slow page. A page that lags behind gets a full snapshot again.
 const WAITING_MAX: usize = 32;
-/// How long the swarm is followed on after the last page: most of them are loaded again.
+/// How long the watch continues after the last page closes: usually it is being reloaded.
 const LINGER: Duration = Duration::from_secs(5);
-/// How long the managers are left alone when they do not answer.
+/// The delay before retrying when the managers do not respond.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Of what happened before, pages are shown this much.
 const PAST: SignedDuration = SignedDuration::from_hours(1);
@@ -37,7 +37,7 @@ const PAST: SignedDuration = SignedDuration::from_hours(1);
 pub(crate) struct Hub {
     engine: Engine,
     picture: Mutex<Picture>,
-    /// Told of under the picture's lock, so that nobody who comes misses anything.
+    /// Sent under the snapshot's lock, so that a new subscriber misses nothing.
     news: broadcast::Sender<Bytes>,
     arrived: Notify,
 }
@@ -49,7 +49,7 @@ impl Hub {
         Self { engine, picture: Mutex::new(Picture::new(about)), news, arrived: Notify::new() }
     }
 
-    /// What a page is to be told, from now on. Dropped, it has left.
+    /// The event stream for one page. Dropping it unsubscribes.
     pub(crate) fn visit(self: Arc<Self>) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
         let (first, news) = {
             let picture = self.picture();
@@ -81,7 +81,7 @@ impl Hub {
         }
     }
 
-    /// Follows the swarm while somebody looks. Has no end.
+    /// Watches the swarm while any page is open. Never returns.
     pub(crate) async fn run(&self) {
         loop {
             while self.news.receiver_count() == 0 {
@@ -95,7 +95,7 @@ impl Hub {
         }
     }
 
-    /// Returns when nobody has looked for a while.
+    /// Returns once no page has been open for a while.
     async fn deserted(&self) {
         while self.news.receiver_count() > 0 {
             self.news.closed().await;
@@ -107,8 +107,8 @@ impl Hub {
         loop {
             if let Err(error) = self.follow().await {
                 let reason = chain_of(&error);
-                tracing::debug!(reason, "asking the managers again");
-                // Nobody may be there to hear it.
+                tracing::debug!(reason, "swarm watch failed; retrying");
+                // There may be no subscribers.
                 self.news.send(event("trouble", &json!({ "message": reason }))).ok();
             }
             sleep(PAUSE).await;
@@ -122,7 +122,7 @@ impl Hub {
         self.picture().forget();
         while let Some(news) = told.next().await {
             self.picture().take(news?);
-            // Who waits for the first picture does so no longer than he must.
+            // Send the first snapshot without delay.
             let due = if self.picture().is_new() { Instant::now() } else { Instant::now() + BEAT };
             // Cancel safe: news are taken as a whole, or left.
             while let Ok(Some(news)) = timeout_at(due, told.next()).await {
@@ -136,7 +136,7 @@ impl Hub {
         Ok(())
     }
 
-    /// All that the managers tell, together.
+    /// The merged streams of objects, usage and events from the managers.
     async fn told(&self) -> Result<BoxStream<'static, Result<News>>> {
         let swarm = self.engine.swarm().await?;
         // The others may go on without it.
@@ -156,7 +156,7 @@ impl Hub {
     }
 }
 
-/// A notice stands among the events.
+/// Converts a notice to an event, so that it is listed among them.
 fn shown(happened: Happened) -> Message {
     match happened {
         Happened::Event(event) => event,

@@ -1,4 +1,4 @@
-//! The swarm in a browser: a page, what it shows as that moves, and, where it was asked for, what can be done there.
+//! The web dashboard: a live view of the swarm, with optional actions that change it.
 //!
 //! ```text
 //! managers ──one watch──→ hub → picture: what differs ──server-sent events──→ pages
@@ -6,9 +6,10 @@
 //! ```
 //!
 //! Invariants:
-//! - **Nobody is asked for anything while no page is open**, and once for all pages: a page costs what changes.
-//! - Who was not given leave to change anything is refused here, whatever the page shows.
-//! - No page loads anything from elsewhere, and no page of another place gets anything from here.
+//! - **The managers are not queried while no page is open**, and all pages share one watch: a page costs only the
+//!   changes sent to it.
+//! - Without `--allow-changes`, the server rejects changes, whatever the page shows.
+//! - The page loads nothing from other origins, and other origins get nothing from it.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
 
@@ -51,7 +52,7 @@ pub struct Dashboard {
     pub engine: Engine,
     /// Pages may change the swarm, and run programs in its containers.
     pub may_change: bool,
-    /// What visitors have to show; `None` where the socket lets in nobody else.
+    /// The token that clients must send; `None` if the socket itself restricts access.
     pub token: Option<Token>,
 }
 
@@ -66,7 +67,7 @@ struct Served {
 /// Serves pages until `stop`.
 ///
 /// # Errors
-/// The socket cannot be had.
+/// The socket cannot be opened.
 pub async fn serve(
     dashboard: Dashboard,
     listening: Listening,
@@ -106,7 +107,7 @@ async fn feed(State(served): State<Served>) -> Response {
     told(served.hub.visit(), served.stopping)
 }
 
-/// An answer that goes on with what happens, in the form that browsers follow by themselves.
+/// A server-sent events response.
 fn told<S, E>(news: S, stopping: CancellationToken) -> Response
 where
     S: Stream<Item = Result<Bytes, E>> + Send + 'static,
@@ -116,7 +117,7 @@ where
     ([(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"))], Body::from_stream(news)).into_response()
 }
 
-/// One of them.
+/// Encodes one server-sent event.
 fn event(name: &str, said: &impl Serialize) -> Bytes {
     // JSON has no line breaks of its own.
     let said = serde_json::to_string(said).unwrap_or_default();

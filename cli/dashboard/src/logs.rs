@@ -1,4 +1,4 @@
-//! `GET /logs/ID`: what a task has to say, or all of a service's, as it comes.
+//! `GET /logs/ID`: streams the logs of a task, or of all tasks of a service.
 
 use std::convert::Infallible;
 
@@ -27,7 +27,7 @@ pub(crate) struct Asked {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Line {
-    /// Empty where it is nobody's, but says why some are missing.
+    /// Empty for a notice that explains missing lines.
     task: String,
     /// Milliseconds since 1970; 0 where that is not known.
     time: i64,

@@ -1,6 +1,7 @@
 //! `GET /tasks/ID/shell`, a websocket: a terminal in the container of a task.
 //!
-//! Binary messages are bytes of the terminal, both ways. In text, a page says how large it is, and hears how it ended.
+//! Binary messages carry terminal data in both directions. Text messages carry the window size from the page and the
+//! exit status to it.
 
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{Path, Query, State};
@@ -39,7 +40,7 @@ pub(crate) async fn shell(
     })
 }
 
-/// Browsers show pages nothing of an answer that is no websocket: so there is one, that says what is wrong.
+/// Browsers hide a failed websocket handshake's response from the page, so errors are sent over the websocket instead.
 async fn talk(socket: WebSocket, engine: Engine, task: String, window: Window) {
     let (mut shown, typed) = socket.split();
     let said = match attend(&mut shown, typed, &engine, &task, window).await {
@@ -51,7 +52,7 @@ async fn talk(socket: WebSocket, engine: Engine, task: String, window: Window) {
     shown.close().await.ok();
 }
 
-/// The program's exit code; `None` if the page has left, which hangs up on it.
+/// Returns the shell's exit code, or `None` if the page disconnected, which hangs up the shell.
 async fn attend(
     shown: &mut SplitSink<WebSocket, Message>,
     typed: SplitStream<WebSocket>,
@@ -84,10 +85,10 @@ async fn attend(
     };
     let carried = async {
         carrying.await;
-        // What is left of it is to be shown.
+        // The remaining output must still be sent.
         std::future::pending().await
     };
-    // Cancel safe: where one has ended, nobody waits for the others.
+    // Cancel safe: once one branch ends, the others are not needed.
     tokio::select! {
         ended = showing => ended,
         () = pass_on(typed, &input) => Ok(None),
@@ -95,7 +96,7 @@ async fn attend(
     }
 }
 
-/// Hands on what a page says, until it leaves.
+/// Forwards input and resizes from the page until it disconnects.
 async fn pass_on(mut typed: SplitStream<WebSocket>, input: &SessionInput) {
     while let Some(Ok(message)) = typed.next().await {
         let passed = match message {
@@ -107,7 +108,7 @@ async fn pass_on(mut typed: SplitStream<WebSocket>, input: &SessionInput) {
             Message::Close(_) => return,
             Message::Ping(_) | Message::Pong(_) => Ok(()),
         };
-        // A program that has ended is told of by itself.
+        // The output side reports that the process has exited.
         if passed.is_err() {
             return std::future::pending().await;
         }

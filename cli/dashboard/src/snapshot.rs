@@ -1,4 +1,4 @@
-//! What all pages see of the swarm, and what they have not been told yet. Pure.
+//! The swarm snapshot shared by all dashboard pages, and the delta that has not been sent yet. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,7 +23,7 @@ pub(crate) enum News {
     Event(Message),
 }
 
-/// What is shown in a line, and has an id.
+/// A table row with an ID.
 trait Line: PartialEq {
     fn id(&self) -> &str;
 }
@@ -40,13 +40,13 @@ macro_rules! lines {
 
 lines! { NodeLine ServiceLine TaskLine NetworkLine Load }
 
-/// What tasks use together, as closely as anybody looks.
+/// The combined usage of tasks, rounded to display precision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Load {
     /// Of the service or the node.
     id: String,
-    /// Hundredths of a processor.
+    /// Hundredths of a CPU.
     cpu: u64,
     memory_mib: u64,
 }
@@ -57,7 +57,7 @@ impl From<TasksUsage> for Load {
     }
 }
 
-/// Lines of a kind, by id, and which of them pages do not know.
+/// Rows of one kind by ID, and the IDs whose changes have not been sent.
 struct Table<T> {
     lines: BTreeMap<String, T>,
     untold: BTreeSet<String>,
@@ -90,7 +90,7 @@ impl<T: Line> Table<T> {
         self.lines.values().collect()
     }
 
-    /// What is new in it; what is gone from it goes to `gone`.
+    /// The changed rows. The IDs of removed rows are appended to `gone`.
     fn news(&self, gone: &mut Vec<String>) -> Vec<&T> {
         let (there, missing): (Vec<&String>, _) = self.untold.iter().partition(|id| self.lines.contains_key(*id));
         gone.extend(missing.into_iter().cloned());
@@ -98,7 +98,7 @@ impl<T: Line> Table<T> {
     }
 }
 
-/// What a page is told at once.
+/// One message to a page.
 #[derive(Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Told<'a> {
@@ -131,11 +131,11 @@ pub(crate) struct About {
     pub(crate) may_change: bool,
 }
 
-/// The swarm as it was last heard of.
+/// The last known state of the swarm.
 #[derive(Default)]
 pub(crate) struct Picture {
     about: About,
-    /// Nobody has been told of the whole of it since it came.
+    /// The full snapshot has not been broadcast since it arrived.
     is_new: bool,
     is_known: bool,
     nodes: Table<NodeLine>,
@@ -201,7 +201,7 @@ impl Picture {
 
     /// The whole, for a page that knows nothing; `None` while nothing is known.
     pub(crate) fn whole(&self) -> Option<Bytes> {
-        // The others are in the next news: they would stand there twice.
+        // The remaining events are in the next delta and would appear twice.
         let events_told = self.events.len().saturating_sub(self.events_untold);
         let told = Told {
             about: Some(self.about.clone()),
@@ -216,7 +216,7 @@ impl Picture {
         self.is_known.then(|| event("all", &told))
     }
 
-    /// What pages that were told everything until now do not know; `None` if that is nothing.
+    /// Takes the update for pages that are current so far; `None` if nothing changed.
     pub(crate) fn news(&mut self) -> Option<Bytes> {
         if !self.is_known {
             return None;
@@ -245,7 +245,7 @@ impl Picture {
             services: self.services.news(&mut gone),
             tasks: self.tasks.news(&mut gone),
             networks: self.networks.news(&mut gone),
-            // They go with what has them.
+            // Loads are removed together with their service or node.
             loads: self.loads.news(&mut Vec::new()),
             events: self.events.iter().skip(self.events.len().saturating_sub(self.events_untold)).collect(),
             gone,

@@ -27,7 +27,7 @@ pub struct Blob {
     pub created_at: String,
     pub updated_at: String,
     pub spec: BlobSpec,
-    /// The version in force: skep's own, as the next.
+    /// The current content version. This field and the next are skep extensions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_version: Option<u64>,
     /// Those that are kept, by number.
@@ -35,7 +35,7 @@ pub struct Blob {
     pub content_versions: Option<Vec<ContentVersion>>,
 }
 
-/// A version of what it holds, of which nothing is shown.
+/// One content version, without the content.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContentVersion {
@@ -50,14 +50,14 @@ impl Blob {
     }
 }
 
-/// What is asked of it.
+/// The spec of a secret or config.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct BlobSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
-    /// Of a secret, no answer has it.
+    /// Never returned for a secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<Data>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -86,7 +86,7 @@ impl Serialize for Data {
 
 impl<'de> Deserialize<'de> for Data {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Not with the library's words: they quote what they cannot read.
+        // The library's error is not used because it quotes the input.
         let text = String::deserialize(deserializer)?;
         let data = BASE64_STANDARD.decode(text).map_err(|_| serde::de::Error::custom("Data is not base64"))?;
         Ok(Self(data))

@@ -1,4 +1,4 @@
-//! What a container is and does: the answers of `GET /containers/ID/json` and `GET /containers/json`.
+//! Docker API types for containers: the responses of `GET /containers/ID/json` and `GET /containers/json`.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ pub struct Container {
     pub network_settings: NetworkSettings,
 }
 
-/// How it stands.
+/// A container's run state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct State {
@@ -178,7 +178,7 @@ pub struct Port {
     pub kind: String,
 }
 
-/// Where it runs, in a list.
+/// The host configuration in a list entry.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SummaryHost {

@@ -1,5 +1,4 @@
-//! What is asked of a container: `POST /containers/create` and `/containers/ID/update`; the parts of it are what
-//! `inspect` shows.
+//! Docker API types for `POST /containers/create` and `/containers/ID/update`. `inspect` returns the same parts.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ with_parts! {
     UpdateRequest: resources other;
 }
 
-/// What runs, whatever the machine.
+/// The host-independent container configuration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Config {
@@ -58,7 +57,7 @@ pub struct Config {
     pub healthcheck: Option<HealthConfig>,
 }
 
-/// How to find out whether it works; times in nanoseconds, 0 inherits.
+/// A health check. Times are in nanoseconds; 0 inherits.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HealthConfig {
@@ -76,7 +75,7 @@ pub struct HealthConfig {
     pub retries: Option<i64>,
 }
 
-/// How it runs on this machine.
+/// The host-specific container configuration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct HostConfig {
@@ -257,7 +256,7 @@ pub struct DeviceMapping {
     pub cgroup_permissions: String,
 }
 
-/// How much of a block device it gets beside others.
+/// The relative I/O weight for a block device.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct WeightDevice {
@@ -265,7 +264,7 @@ pub struct WeightDevice {
     pub weight: u16,
 }
 
-/// How much a block device does for it in a second.
+/// A per-second rate limit for a block device.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ThrottleDevice {

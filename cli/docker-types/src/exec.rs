@@ -1,4 +1,4 @@
-//! Programs run in a container: `POST /containers/ID/exec`, `POST /exec/ID/start` and `GET /exec/ID/json`.
+//! Docker API types for exec: `POST /containers/ID/exec`, `POST /exec/ID/start` and `GET /exec/ID/json`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -9,7 +9,7 @@ with_parts! {
     ExecRequest: other;
 }
 
-/// What is asked for.
+/// The body of `POST /containers/ID/exec`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct ExecRequest {
@@ -24,17 +24,17 @@ pub struct ExecRequest {
     pub env: Option<Vec<String>>,
     pub working_dir: String,
     pub cmd: Option<Vec<String>>,
-    /// What counts is said when it is started.
+    /// Ignored: the start request decides.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub detach: bool,
-    /// What counts is the address.
+    /// Ignored: the request path decides.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub container: String,
     #[serde(flatten, skip_deserializing)]
     pub other: Map<String, Value>,
 }
 
-/// How it is started. Old clients say once more all that the program was asked for with, which counts no longer.
+/// The body of `POST /exec/ID/start`. Old clients repeat the create options here, which are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StartRequest {
@@ -43,7 +43,7 @@ pub struct StartRequest {
     pub console_size: Option<[u16; 2]>,
 }
 
-/// What has become of it.
+/// The response of `GET /exec/ID/json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ExecInspect {

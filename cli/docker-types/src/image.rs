@@ -134,7 +134,7 @@ pub struct Manifest {
     pub image_data: Option<ImageData>,
 }
 
-/// Bytes: as they came, and with what was unpacked.
+/// Sizes in bytes: as downloaded, and including the unpacked layers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ManifestSize {
@@ -142,7 +142,7 @@ pub struct ManifestSize {
     pub total: u64,
 }
 
-/// For what it is made, and who uses it.
+/// The image's platform, and the containers that use it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ImageData {

@@ -1,4 +1,4 @@
-//! The machine and this program: `GET /info` and `GET /version`.
+//! Docker API types for `GET /info` and `GET /version`.
 
 use std::collections::BTreeMap;
 
@@ -136,7 +136,7 @@ pub struct DiscoveredDevice {
     pub id: String,
 }
 
-/// This node's part in a swarm.
+/// This node's swarm state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SwarmInfo {

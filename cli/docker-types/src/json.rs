@@ -1,6 +1,5 @@
-//! JSON as docker's daemon reads it, which is written in Go: `null` is the empty value of whatever is expected in its place,
-//! and a name is known whatever the case of its letters. Many clients write the former where they have nothing to say, and
-//! some call fields as their own language would.
+//! Lenient JSON deserialization that matches Go, and so dockerd: `null` is the zero value of any type, and field names
+//! are case-insensitive. Many clients rely on both.
 
 use std::mem;
 
@@ -9,7 +8,7 @@ use serde::de::{Error as _, IntoDeserializer, Visitor};
 use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 use serde_json::{Error, Map, Value};
 
-/// A value to be read so, and all that is in it.
+/// A value that is deserialized leniently, at every depth.
 pub struct Lenient(pub Value);
 
 macro_rules! empty_for_null {
@@ -120,7 +119,7 @@ impl Fields {
     }
 }
 
-/// The name that is meant.
+/// The field that `given` refers to: an exact match, or else a case-insensitive one.
 fn spelled(names: &[&'static str], given: &str) -> Option<&'static str> {
     let exact = names.iter().find(|name| **name == given);
     exact.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(given))).copied()
@@ -148,7 +147,7 @@ impl<'de> Deserializer<'de> for &mut Fields {
     }
 }
 
-/// Reads an object that is no single type's.
+/// Deserializes an object whose fields are split among several types.
 pub(crate) fn shared<'de, D: Deserializer<'de>, T>(
     deserializer: D,
     read: impl FnOnce(&mut Fields) -> Result<T, Error>,
@@ -156,8 +155,8 @@ pub(crate) fn shared<'de, D: Deserializer<'de>, T>(
     read(&mut Fields(Map::deserialize(deserializer)?)).map_err(D::Error::custom)
 }
 
-/// Reads and writes types whose objects have more than their own fields: these parts, in this order. Serde would read the
-/// parts by itself, but neither `null` nor names as docker does.
+/// Implements serde for types with flattened parts, which are read in the given order. Serde's own flattening would
+/// handle neither `null` nor field names as Docker does.
 ///
 /// Such a type is its own `remote` to serde, which leaves the traits to this, and its parts are skipped where it is read.
 macro_rules! with_parts {

@@ -1,4 +1,4 @@
-//! Docker's JSON, as types that are read and written: what a request carries, and what an answer says.
+//! Serde types for the JSON requests and responses of the Docker Engine API.
 //!
 //! Names, nesting and the meaning of null are those of the Engine API (1.41 to [`API_VERSION`]). A field that skep never
 //! writes is there all the same: a request that carries it must be understood, and refused where skep cannot do what it
@@ -45,16 +45,16 @@ use skep_base::error::{Error, Result};
 /// The version of docker's API whose answers these are.
 pub const API_VERSION: &str = "1.50";
 
-/// Docker writes a time that never was so: Go's zero time.
+/// Go's zero time, which Docker writes for an unset time.
 pub const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Go's zero time in seconds since 1970.
 pub const NEVER_SECONDS: i64 = -62_135_596_800;
 
-/// What Portainer's pages note for themselves in what they send.
+/// Internal fields that Portainer's UI includes in its requests.
 const OF_PORTAINER: [&str; 2] = ["$$hashKey", "registryId"];
 
-/// A moment as the JSON has it; `None` for one that never was.
+/// Parses a JSON timestamp; `None` for Go's zero time.
 pub fn moment(text: &str) -> Option<Timestamp> {
     (text != NEVER).then(|| text.parse().ok()).flatten()
 }
@@ -67,7 +67,7 @@ pub(crate) fn maybe<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer
     Option::deserialize(deserializer).map(Some)
 }
 
-/// Reads words: a list, or one text, which is a list of one.
+/// Deserializes a list of strings, or a single string as a list of one.
 pub(crate) fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     match Option::deserialize(deserializer)? {
         None => Ok(None),
@@ -167,7 +167,7 @@ impl<'de, V: Deserialize<'de> + Default> Deserialize<'de> for Named<V> {
     }
 }
 
-/// Whether a value asks for nothing: null, no, nought, nothing.
+/// Whether a value is null, false, zero or empty, at every depth.
 fn asks_nothing(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -179,7 +179,7 @@ fn asks_nothing(value: &Value) -> bool {
     }
 }
 
-/// Refuses a field of a request that asks for what skep cannot do.
+/// Rejects an unsupported request field unless it has its zero value.
 ///
 /// # Errors
 /// [`skep_common::ErrorKind::NotSupported`].
@@ -191,7 +191,7 @@ pub fn refuse(name: &str, value: &impl Serialize) -> Result<()> {
     }
 }
 
-/// Refuses the fields of a request that skep does not know, where they ask for something.
+/// Rejects unknown request fields unless they have their zero value.
 ///
 /// # Errors
 /// [`skep_common::ErrorKind::NotSupported`].

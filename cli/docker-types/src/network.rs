@@ -45,7 +45,7 @@ pub struct Network {
     pub allocation_error: Option<String>,
 }
 
-/// How it has addresses.
+/// IP address management settings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Ipam {
@@ -96,7 +96,7 @@ pub struct Peer {
     pub name: String,
     #[serde(rename = "IP")]
     pub ip: String,
-    /// skep's own: why it does not carry the network, though it should.
+    /// A skep extension: why the node failed to set up the network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }

@@ -40,7 +40,7 @@ impl Node {
     }
 }
 
-/// What is asked of it.
+/// The desired settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct NodeSpec {
@@ -55,7 +55,7 @@ pub struct NodeSpec {
     pub other: Map<String, Value>,
 }
 
-/// What it says of itself.
+/// What a node reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeDescription {
@@ -68,7 +68,7 @@ pub struct NodeDescription {
     pub tls_info: Option<TlsInfo>,
 }
 
-/// What it has.
+/// A node's resources.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Resources {
@@ -80,7 +80,7 @@ pub struct Resources {
     pub generic_resources: Option<Vec<GenericResource>>,
 }
 
-/// Its program.
+/// The engine running on a node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EngineDescription {
@@ -97,7 +97,7 @@ pub struct EngineDescription {
     pub devices: Option<Vec<String>>,
 }
 
-/// A part of its program that can be chosen.
+/// An engine plugin.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Plugin {
@@ -119,7 +119,7 @@ pub struct TlsInfo {
     pub cert_issuer_public_key: Option<String>,
 }
 
-/// Whether it is there.
+/// A node's state and address.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeStatus {
@@ -131,7 +131,7 @@ pub struct NodeStatus {
     pub addr: Option<String>,
 }
 
-/// Its part among the managers.
+/// A manager's Raft status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ManagerStatus {
@@ -141,7 +141,7 @@ pub struct ManagerStatus {
     pub reachability: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub addr: Option<String>,
-    /// What keeps it from writing the swarm's state; docker has no such word.
+    /// Why it cannot write the swarm's state; a skep extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! What the programs of a service's tasks may do: `Privileges` of its `ContainerSpec`.
+//! Docker API types for the `Privileges` of a service's `ContainerSpec`: SELinux, seccomp and AppArmor.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -10,7 +10,7 @@ with_parts! {
     Privileges: other;
 }
 
-/// What they may do.
+/// The security settings of a task.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct Privileges {
@@ -28,7 +28,7 @@ pub struct Privileges {
     pub other: Map<String, Value>,
 }
 
-/// What SELinux calls them; empty parts are as usual.
+/// The SELinux label; empty parts use the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SelinuxContext {
@@ -40,7 +40,7 @@ pub struct SelinuxContext {
     pub level: String,
 }
 
-/// Which calls of the kernel they have: `default`, `unconfined`, or `custom` with a profile.
+/// The seccomp mode: `default`, `unconfined`, or `custom` with a profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Seccomp {

@@ -1,9 +1,9 @@
-//! How far something has come: a line of the answers to `POST /images/create`, `/images/NAME/push` and `/images/load`.
+//! Progress messages in the responses of `POST /images/create`, `/images/NAME/push` and `/images/load`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Something to show to whoever waits. Those with an id follow each other in one line of a terminal.
+/// One progress message. Messages with the same ID overwrite one line of a terminal.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Line {
@@ -18,7 +18,7 @@ pub struct Line {
     pub progress: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// What programs want to know of it.
+    /// Machine-readable data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aux: Option<Value>,
 }
@@ -34,7 +34,7 @@ pub struct Detail {
 }
 
 impl Line {
-    /// About the whole.
+    /// A status message that is not about a particular layer.
     pub fn status(text: impl Into<String>) -> Self {
         Self { status: Some(text.into()), ..Self::default() }
     }

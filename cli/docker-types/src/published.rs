@@ -1,6 +1,5 @@
-//! The types of requests beside the fields that docker publishes for them: version 1.55 of its reference, and `MacAddress` and
-//! `KernelMemoryTCP` of older ones. A field that is in neither of these lists would be left out in silence, or refused without
-//! anybody having thought of it.
+//! Checks the request types against the fields in Docker's API reference: version 1.55, plus `MacAddress` and
+//! `KernelMemoryTCP` from older ones. A field in neither list would be silently ignored, or rejected by accident.
 
 use serde::de::value::Error;
 use serde::de::{Error as _, Visitor};
@@ -10,7 +9,7 @@ use skep_test_support::docker_fields::HOST_CONFIG;
 
 use super::{blob, create, exec, mount, network, node, privileges, service, swarm, volume};
 
-/// What no type has, and why.
+/// Published fields that no type has, and why.
 const NOT_READ: [(&str, &str, &str); 2] = [
     ("POST /containers/{id}/update", "Init", "to docker, too, it says nothing there"),
     ("POST /volumes/create", "ClusterVolumeSpec", "there are no volumes of the Container Storage Interface"),

@@ -21,7 +21,7 @@ with_parts! {
     ContainerSpec: other;
 }
 
-/// Of an object: a change names the one it has seen.
+/// An object's version. An update must name the version that it is based on.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Version {
@@ -34,7 +34,7 @@ fn is_nought(number: &u64) -> bool {
     *number == 0
 }
 
-/// A service, what became of it, and what it was before.
+/// A service, with its status and previous spec.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Service {
@@ -82,7 +82,7 @@ pub struct JobStatus {
     pub job_iteration: Version,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_execution: Option<String>,
-    // Docker has no jobs that the clock starts.
+    // Scheduled jobs are a skep extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_execution: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -117,7 +117,7 @@ pub struct UpdateStatus {
     pub message: Option<String>,
 }
 
-/// What is asked of a service.
+/// The desired state of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct ServiceSpec {
@@ -134,7 +134,7 @@ pub struct ServiceSpec {
     pub networks: Option<Vec<NetworkAttachmentConfig>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint_spec: Option<EndpointSpec>,
-    // Docker has no jobs that the clock starts.
+    // Scheduled jobs are a skep extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
     /// Its number of tasks follows its load; docker has no such thing.
@@ -178,7 +178,7 @@ impl ServiceSpec {
     }
 }
 
-/// When the clock starts a job.
+/// A job's cron schedule.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Schedule {
@@ -192,7 +192,7 @@ pub struct Schedule {
     pub history: Option<u64>,
 }
 
-/// Between how many tasks, and at what load: percent of what each may use. Without a maximum there is none of it.
+/// Autoscaling bounds, and target load as a percentage of what each task may use. Disabled without a maximum.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Autoscale {
@@ -279,7 +279,7 @@ pub struct TaskSpec {
     pub force_update: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runtime: Option<String>,
-    /// There is never more than one in a place, also where its node has lost the managers; docker has no such thing.
+    /// A skep extension: at most one task runs per slot, even if its node has lost contact with the managers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub single: Option<bool>,
     /// For how long a task that is to stop keeps its connections at most, nanoseconds; docker has no such thing.
@@ -373,7 +373,8 @@ pub struct ContainerSpec {
     pub other: Map<String, Value>,
 }
 
-/// A program that runs in a task's container once that has started, or before it is stopped: called as `exec` is asked for one.
+/// A command that runs in a task's container after it starts or before it stops. Fields are named as in an exec
+/// request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Hook {
@@ -412,7 +413,7 @@ pub struct FileReference {
     pub on_change: Option<String>,
 }
 
-/// Where such a file is, and whose.
+/// The path, owner and mode of such a file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FileTarget {
@@ -450,7 +451,7 @@ pub struct Ulimit {
     pub soft: Option<i64>,
 }
 
-/// What it may use, and what is kept for it.
+/// Resource limits and reservations.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ResourceRequirements {
@@ -464,7 +465,7 @@ pub struct ResourceRequirements {
     pub memory_swappiness: Option<i64>,
 }
 
-/// Parts of a machine.
+/// Amounts of resources.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Amounts {
@@ -478,7 +479,7 @@ pub struct Amounts {
     pub generic_resources: Option<Vec<GenericResource>>,
 }
 
-/// What a node has beside processors and memory: a unit with a name, or so many without.
+/// A node resource other than CPU and memory: a named unit, or a count.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct GenericResource {
@@ -520,7 +521,7 @@ pub struct RestartPolicy {
     pub max_attempts: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<i64>,
-    /// skep's own: up to where the delay doubles with every failure in a row.
+    /// A skep extension: the cap for the delay, which doubles with each consecutive failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_delay: Option<i64>,
 }
@@ -616,7 +617,7 @@ pub struct UpdateConfig {
     pub max_unavailable: Option<u64>,
 }
 
-/// A share, as it was written: Go writes 0 and 0.5, others 0.0.
+/// A ratio that keeps its JSON form: Go writes 0 and 0.5, others 0.0.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Ratio(Number);
 
@@ -626,7 +627,7 @@ impl TryFrom<f32> for Ratio {
     fn try_from(ratio: f32) -> Result<Self> {
         // By its digits, or 0.1 would be told as 0.10000000149011612.
         let wide = ratio.to_string().parse::<f64>().ok();
-        // Only what is no share, such as infinity, is no number in JSON.
+        // Only invalid ratios, such as infinity, have no JSON number.
         let number = wide.and_then(Number::from_f64).ok_or_else(|| no_share(ratio))?;
         Self(number).checked()
     }
@@ -643,7 +644,7 @@ impl Ratio {
         self.0.as_f64().unwrap_or_default() as f32
     }
 
-    /// The same, if it is a share.
+    /// Validates that the ratio is between 0 and 1.
     ///
     /// # Errors
     /// [`skep_common::ErrorKind::BadArgument`].
@@ -700,12 +701,12 @@ pub struct Endpoint {
     pub ports: Option<Vec<PortConfig>>,
     #[serde(rename = "VirtualIPs", skip_serializing_if = "Option::is_none")]
     pub virtual_ips: Option<Vec<VirtualIp>>,
-    /// skep's own: ports that nodes leave to programs of theirs, which had them first.
+    /// A skep extension: ports that a node does not publish because a local process was already using them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_ports: Option<Vec<KeptPort>>,
 }
 
-/// A published port at which one node leads nobody to the service.
+/// A published port that one node does not forward to the service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct KeptPort {
@@ -726,7 +727,7 @@ pub struct VirtualIp {
     pub addr: Option<String>,
 }
 
-/// What became of `POST /services/create`.
+/// The response of `POST /services/create`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CreateResponse {

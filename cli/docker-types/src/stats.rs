@@ -1,4 +1,4 @@
-//! What a container uses: the answer of `GET /containers/ID/stats`.
+//! Docker API types for container resource usage: the response of `GET /containers/ID/stats`.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Empty, NEVER};
 
-/// A sample, and the processor's part of the one before.
+/// A sample, with the CPU counters of the previous one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stats {
@@ -61,7 +61,7 @@ pub struct Pids {
     pub limit: u64,
 }
 
-/// Block devices. All but the first list is of kernels of old.
+/// Block I/O. All lists but the first come only from older kernels.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Blocks {
@@ -85,7 +85,7 @@ pub struct BlockEntry {
     pub value: u64,
 }
 
-/// Time on the processors, in nanoseconds.
+/// CPU time, in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Processors {

@@ -16,7 +16,7 @@ with_parts! {
     JoinRequest: advertised other;
 }
 
-/// The swarm, as a manager tells it.
+/// The response of `GET /swarm`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Swarm {
@@ -36,7 +36,7 @@ pub struct Swarm {
     pub join_tokens: Option<JoinTokens>,
 }
 
-/// The swarm, as a node tells it of which it is a manager.
+/// The swarm as it appears in a manager's `GET /info`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ClusterInfo {
@@ -70,7 +70,7 @@ pub struct JoinTokens {
     pub manager: String,
 }
 
-/// How it behaves; times in nanoseconds.
+/// The swarm's settings; times in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct SwarmSpec {
@@ -88,7 +88,7 @@ pub struct SwarmSpec {
     pub other: Map<String, Value>,
 }
 
-/// Of tasks.
+/// Orchestration settings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Orchestration {
@@ -99,7 +99,7 @@ pub struct Orchestration {
     pub placement_strategy: Option<String>,
 }
 
-/// Of the log that the managers share.
+/// Raft settings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Raft {
@@ -113,7 +113,7 @@ pub struct Raft {
     pub heartbeat_tick: u32,
 }
 
-/// Of the nodes.
+/// Dispatcher settings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Dispatcher {
@@ -121,7 +121,7 @@ pub struct Dispatcher {
     pub heartbeat_period: Option<i64>,
 }
 
-/// Of certificates.
+/// Certificate authority settings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CaConfig {
@@ -137,7 +137,7 @@ pub struct CaConfig {
     pub force_rotate: Option<u64>,
 }
 
-/// Somebody outside of the swarm who signs the nodes' certificates.
+/// An external CA that signs the nodes' certificates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ExternalCa {
@@ -150,7 +150,7 @@ pub struct ExternalCa {
     pub ca_cert: String,
 }
 
-/// Of tasks that do not say.
+/// Defaults for tasks.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TaskDefaults {
@@ -158,7 +158,7 @@ pub struct TaskDefaults {
     pub log_driver: Option<Driver>,
 }
 
-/// Of what the managers keep.
+/// Encryption of the managers' state at rest.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EncryptionConfig {
@@ -185,8 +185,8 @@ pub struct InitRequest {
     pub other: Map<String, Value>,
 }
 
-/// What a machine says of itself at the wish of its owner; what is not given stays as it was. Docker's engine has it in
-/// its own settings.
+/// The engine labels and generic resources that a host advertises; omitted ones are unchanged. Docker has these in the
+/// daemon's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Advertised {

@@ -49,7 +49,7 @@ impl Task {
     }
 }
 
-/// How far it is.
+/// A task's observed status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TaskStatus {
@@ -63,10 +63,10 @@ pub struct TaskStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container_status: Option<ContainerStatus>,
     pub port_status: PortStatus,
-    /// skep's own: when the task is started, if those before it failed one after the other.
+    /// A skep extension: when the task will start, during backoff after consecutive failures.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_start: Option<String>,
-    /// skep's own: which service has to come before it is started.
+    /// A skep extension: the service that the task waits for before it starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! What takes how much of the disk: `GET /system/df`.
+//! Docker API types for disk usage: `GET /system/df`.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ pub struct DiskUsage {
     pub build_cache: Vec<BuildCache>,
 }
 
-/// What builds have left for those after them.
+/// A build cache entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct BuildCache {

@@ -1,7 +1,8 @@
-//! Clients that make, change, read and remove configs and services through several managers at once: `history ROOT RUN_ROOT…`,
-//! with the two directories of each manager, until its input ends. Whatever becomes of the managers meanwhile, there has to be
-//! an order of all calls, each at one moment between its beginning and its end, in which all answers are right. It prints the
-//! manager's number, from 1, with every change that was answered; the tests strike the managers by that.
+//! A linearizability test: clients create, update, read and remove configs and services through several managers at
+//! once. Usage: `history ROOT RUN_ROOT…`, with the two directories of each manager; it runs until stdin closes.
+//! Whatever happens to the managers, there must be an order of all calls, each taking effect between its start and end,
+//! that explains every response. It prints the manager's number, from 1, for each acknowledged change; the tests use
+//! that to inject faults.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "this is a program, with a command line")]
 
 use std::cell::{Cell, RefCell};

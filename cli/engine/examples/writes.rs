@@ -1,5 +1,6 @@
-//! How many changes of the swarm's state one agent's socket takes in a second: `writes ROOT RUN_ROOT CLIENTS SECONDS [read]`.
-//! Each client makes configs, one after the other, or makes one and reads it again and again; `make bench ONLY=writes` runs it in a lab of its own.
+//! A benchmark of swarm state writes per second through one agent's socket: `writes ROOT RUN_ROOT CLIENTS SECONDS
+//! [read]`. Each client creates configs in sequence, or creates one and reads it repeatedly. `make bench ONLY=writes`
+//! runs it in its own lab.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "this is a program, with a command line")]
 
 use std::error::Error;

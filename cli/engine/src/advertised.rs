@@ -1,5 +1,5 @@
-//! What this machine says of itself to its swarm because its owner wants it: labels and generic resources. They are the
-//! machine's, not the swarm's: they stay over restarts, and when it leaves one swarm for another.
+//! The engine labels and generic resources that this host advertises to its swarm. They belong to the host, so they
+//! persist across restarts and when it moves to another swarm.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::error::{Error, Result, chain_of};
 const FILE: &str = "advertised.json";
 const VERSION: u32 = 1;
 
-/// As it is kept.
+/// The stored form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Told {
@@ -30,7 +30,7 @@ pub(crate) struct Told {
 }
 
 impl Told {
-    /// What was said last; nothing where nobody said anything.
+    /// Loads the stored settings, or empty ones if there are none.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -52,7 +52,7 @@ impl Told {
     /// Replaces what is given; what is not given stays.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for resources that make no sense.
+    /// [`ErrorKind::BadArgument`] for invalid resources.
     pub(crate) fn change(&mut self, given: &Advertised) -> Result<()> {
         if let Some(labels) = &given.engine_labels {
             self.labels.clone_from(labels);
@@ -67,8 +67,8 @@ impl Told {
 }
 
 impl Engine {
-    /// Remembers what this machine is to say of itself; its agent tells the managers within half a minute. What is not
-    /// given stays.
+    /// Stores what this host advertises; its agent reports it to the managers within 30 seconds. Settings that are not
+    /// given are kept.
     ///
     /// # Errors
     /// [`ErrorKind::Forbidden`] for callers who are not root, [`ErrorKind::BadArgument`] for resources that make no

@@ -1,7 +1,6 @@
-//! The way to this node's agent, and through it to the swarm.
+//! Connects to this node's swarm agent, through which all swarm requests go.
 //!
-//! Used by every use case that asks the swarm. What fails there comes back as [`Error`] in the manager's words, with a
-//! kind to branch on.
+//! Failures are returned as an [`Error`] with the manager's message and a kind to match on.
 
 use skep_cluster::client::{Client, ClientError};
 use skep_cluster::node;
@@ -26,7 +25,7 @@ impl Engine {
     /// [`ErrorKind::Forbidden`] for callers who are not root, [`ErrorKind::NotInSwarm`], and
     /// [`ErrorKind::Unavailable`] where the agent does not run.
     pub(crate) async fn agent(&self) -> Result<Client> {
-        // Before the look into a directory that is root's alone.
+        // First, because only root can read the directory that is checked next.
         self.require_root()?;
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, NOT_A_MANAGER));

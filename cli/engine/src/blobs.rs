@@ -1,5 +1,4 @@
-//! Secrets and configs of the swarm: make, look at, list, change, take back, remove. What a secret holds goes in and never
-//! comes out.
+//! Swarm secrets and configs: create, inspect, list, update, roll back and remove. A secret's content is write-only.
 
 use crate::convert::template::LOOKUPS;
 use std::collections::BTreeMap;
@@ -22,7 +21,7 @@ use crate::filters::Filters;
 use crate::template::{self, Lookup};
 use crate::time::{rfc3339, timestamp};
 
-/// Which secrets or configs are asked for.
+/// A request to list secrets or configs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListBlobs {
@@ -31,7 +30,7 @@ pub struct ListBlobs {
 }
 
 impl ListBlobs {
-    /// Refuses what cannot be read, before anybody is asked.
+    /// Validates the filters before any request is sent.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -48,7 +47,7 @@ impl ListBlobs {
     }
 }
 
-/// What is in force after a change.
+/// The content version that is current after a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NewVersion {
     /// Its number.
@@ -63,7 +62,7 @@ impl From<SetBlobVersionResponse> for NewVersion {
     }
 }
 
-/// A version that is kept.
+/// A retained content version.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsedVersion {
     /// Which.
@@ -75,10 +74,10 @@ pub struct UsedVersion {
 }
 
 impl Swarm {
-    /// Keeps a secret or a config. Returns its id.
+    /// Creates a secret or a config. Returns its ID.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a name that is none and for too much data, [`crate::ErrorKind::Conflict`] for a
+    /// [`crate::ErrorKind::BadArgument`] for an invalid name or too much data, [`crate::ErrorKind::Conflict`] for a
     /// name that is taken, [`crate::ErrorKind::NotSupported`] for a driver.
     pub async fn create_blob(&self, kind: BlobKind, spec: &docker::BlobSpec) -> Result<String> {
         Ok(self.client().create_blob(wanted(kind, spec)?).await?.id)
@@ -106,8 +105,9 @@ impl Swarm {
         Ok(blobs)
     }
 
-    /// Gives one another content, and with it all services that use it. What it holds already changes nothing. `on_change` is
-    /// what becomes of running tasks this time: `restart`, `signal=NAME`, `none`, or nothing for what their services say.
+    /// Replaces the content of a secret or config and updates all services that use it. Identical content changes
+    /// nothing. `on_change` is the action for running tasks: `restart`, `signal=NAME`, `none`, or `None` for each
+    /// service's own setting.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for too much data.
@@ -128,11 +128,10 @@ impl Swarm {
         Ok(self.client().update_blob(request).await?.into())
     }
 
-    /// Gives one other labels, and another content where the specification has one, if it is still the one that the caller
-    /// has seen in `version`.
+    /// Updates the labels, and the content if the spec has any, provided that the object is still at `version`.
     ///
     /// # Errors
-    /// As [`Swarm::update_blob`], [`crate::ErrorKind::BadArgument`] for another name or another way to be a template,
+    /// As [`Swarm::update_blob`], [`crate::ErrorKind::BadArgument`] for a changed name or template driver,
     /// [`crate::ErrorKind::OutOfSequence`] for an older version.
     pub async fn respecify_blob(
         &self,
@@ -146,7 +145,7 @@ impl Swarm {
         Ok(self.client().update_blob(respecified(kind, &blob, version, spec)?).await?.into())
     }
 
-    /// Puts an earlier content in force again: this version, or the newest before the present one.
+    /// Rolls the content back to `version`, or to the one before the current version.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], also for a version that is no longer kept; [`crate::ErrorKind::Conflict`] where
@@ -208,12 +207,12 @@ fn annotations(spec: &docker::BlobSpec) -> Annotations {
     Annotations { name: spec.name.clone().unwrap_or_default(), labels: spec.labels.clone().unwrap_or_default() }
 }
 
-/// What makes a text of it; "" where it is one.
+/// The template driver's name, or "" if the content is not a template.
 fn template_driver(spec: &docker::BlobSpec) -> String {
     spec.templating.as_ref().and_then(|driver| driver.name.clone()).unwrap_or_default()
 }
 
-/// What the swarm is asked for.
+/// Converts a spec to a create request.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
@@ -230,7 +229,7 @@ pub(crate) fn wanted(kind: BlobKind, spec: &docker::BlobSpec) -> Result<CreateBl
     })
 }
 
-/// What the swarm is asked for where there is one already, which its user has seen in `version`.
+/// Converts a spec to an update request for an existing object, which the caller read at `version`.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
@@ -243,7 +242,7 @@ pub(crate) fn respecified(
     let data = spec.data.clone().unwrap_or_default().0;
     if spec.templating.is_some() && template_driver(spec) != template_driver(&present.spec) {
         return Err(Error::bad_argument(format!(
-            "what makes a template of a {kind} cannot be changed: make another one"
+            "the template driver of a {kind} cannot be changed: create a new one instead"
         )));
     }
     if present.spec.templating.is_some() {
@@ -259,7 +258,7 @@ pub(crate) fn respecified(
     })
 }
 
-/// Tells of a template that no task could expand, while its writer is there to read it.
+/// Validates a template up front, so that its author sees the error instead of a task failing later.
 fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
     let lookups = LOOKUPS.map(|name| (name, Box::new(|_: &str| Ok(String::new())) as Lookup));
     let text =
@@ -267,8 +266,8 @@ fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
     match (template::compile_with(text, lookups.into()), kind) {
         (Ok(_), _) => Ok(()),
         (Err(words), BlobKind::Config) => Err(Error::bad_argument(words)),
-        // The words quote the template.
-        (Err(_), _) => Err(Error::bad_argument("the secret is not a template that can be read")),
+        // The error message would quote the secret.
+        (Err(_), _) => Err(Error::bad_argument("the secret is not a valid template")),
     }
 }
 

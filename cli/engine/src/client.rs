@@ -14,7 +14,7 @@ impl Swarm {
         &self.engine
     }
 
-    /// Those that have not said in time whether they take a password: a stack waits for each once, not for each service.
+    /// Registries whose credential check timed out, so that a stack waits once per registry, not once per service.
     pub(crate) fn silent_registries(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.silent_registries.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -41,7 +41,7 @@ pub struct Swarm {
     silent_registries: Arc<Mutex<BTreeSet<String>>>,
 }
 
-/// The same error, but for what is not there, which has words of its own.
+/// Converts a cluster error, replacing the message of a not-found error.
 pub(crate) fn unless_missing(error: skep_cluster::Error, missing: impl FnOnce() -> String) -> Error {
     match error.kind() {
         ErrorKind::NotFound => Error::not_found(missing()),

@@ -1,4 +1,4 @@
-//! The front door: one node, and handles on what is behind it.
+//! `Engine`, the library's entry point: one node, with handles to its subsystems.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use skep_runtime::{Roots, Runtime};
 
 use crate::error::{Error, Result};
 
-/// How long nobody looks again whether the rules of containers are there: one command asks for its containers many times.
+/// The minimum interval between checks of the containers' firewall rules: one command gets the runtime many times.
 const LOOKED: Duration = Duration::from_millis(100);
 
 /// One node, as its users see it. Cheap to make and to clone; holds nothing open.
@@ -16,7 +16,7 @@ const LOOKED: Duration = Duration::from_millis(100);
 pub struct Engine {
     roots: Roots,
     runtime: Arc<OnceLock<Runtime>>,
-    /// When somebody has looked for the rules of containers.
+    /// When the firewall rules were last checked.
     looked: Arc<Mutex<Option<Instant>>>,
     load_balancer: Option<Backend>,
 }
@@ -39,8 +39,8 @@ impl Engine {
         &self.roots
     }
 
-    /// Its containers; opened once, which starts those that are to run after a reboot. What others have taken from their networks is
-    /// put back with each command.
+    /// The container runtime. It is opened once, which starts the containers that should run after a reboot. Each
+    /// command restores network rules that other programs have removed.
     ///
     /// # Errors
     /// The caller is not root, or a directory cannot be made.
@@ -68,7 +68,7 @@ impl Engine {
         is_time
     }
 
-    /// Says plainly that one has to be root, before anything fails in a stranger way.
+    /// Fails with a clear error unless the caller is root, before anything fails more obscurely.
     ///
     /// # Errors
     /// The caller is not root.

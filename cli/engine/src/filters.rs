@@ -1,5 +1,5 @@
-//! What a list is narrowed to: different keys all have to hold, values of one key are alternatives, labels all have to
-//! hold.
+//! Filters for list requests. Different keys are ANDed and the values of one key are ORed, except that all labels must
+//! match.
 //!
 //! Read from `--filter` by the command line, and from the `filters` parameter of docker's API, of which both forms are
 //! read: `{"name": ["web"]}` and `{"name": {"web": true}}`. Every list checks the keys that it knows; **what cannot be
@@ -82,7 +82,7 @@ impl Filters {
     /// The single boolean of a key.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] when it is none.
+    /// [`crate::ErrorKind::BadArgument`] if the value is not a boolean.
     pub fn flag(&self, key: &str) -> Result<Option<bool>> {
         self.values(key).first().map(|value| boolean(value).ok_or_else(|| invalid(key, value))).transpose()
     }
@@ -111,7 +111,7 @@ fn invalid(key: &str, value: &str) -> Error {
     Error::bad_argument(format!("invalid filter '{key}={value}'"))
 }
 
-/// Go's words for yes and no (`strconv.ParseBool`).
+/// Parses a boolean as Go's `strconv.ParseBool` does.
 pub fn boolean(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),

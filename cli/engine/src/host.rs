@@ -1,4 +1,5 @@
-//! Facts of this machine, read anew each time. Used by `info`, by the worker and where a share of the machine counts.
+//! Information about this host (memory, OS release, cgroup version, hostname), read on each call. Used by `info`, by
+//! the worker, and for limits given as a share of the host.
 
 use skep_net::{Backend, Net};
 

@@ -55,7 +55,7 @@ pub enum PullPolicy {
 }
 
 impl PullPolicy {
-    /// From docker's word.
+    /// Parses Docker's name for the policy.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -94,8 +94,8 @@ impl PlatformChoice {
         Ok(Self(text.filter(|text| !text.is_empty()).map(read).transpose()?))
     }
 
-    /// Refuses an image for another platform than was asked for; where none was, one for another than this machine's is
-    /// only spoken of.
+    /// Rejects an image that does not match the requested platform. If none was requested, a mismatch with the host
+    /// only returns a warning.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
@@ -117,7 +117,7 @@ impl PlatformChoice {
         }
     }
 
-    /// Refuses an image for another platform than was asked for; where none was, any will do.
+    /// Rejects an image that does not match the requested platform. If none was requested, any image passes.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
@@ -136,7 +136,7 @@ impl PlatformChoice {
     }
 }
 
-/// Which images go.
+/// Selects the images to prune.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneImages {
@@ -144,7 +144,7 @@ pub struct PruneImages {
     pub filters: Filters,
 }
 
-/// What went.
+/// The result of an image prune.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PrunedImages {
@@ -155,7 +155,7 @@ pub struct PrunedImages {
 }
 
 impl PruneImages {
-    /// Refuses what cannot be read; returns whether every image that no container uses goes.
+    /// Validates the filters; returns whether all unused images are removed, not only dangling ones.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -166,7 +166,7 @@ impl PruneImages {
 }
 
 impl Engine {
-    /// Whether a container can be made of an image as it is here.
+    /// Whether the local image can be used for a container without a pull.
     ///
     /// # Errors
     /// It never can: with [`PullPolicy::Never`], the image is not here or for another platform.
@@ -186,7 +186,7 @@ impl Engine {
         }
     }
 
-    /// Whether an image is here, and its registry was last asked for it longer ago than this.
+    /// Whether the image is local and was last checked against its registry more than `age` ago.
     ///
     /// # Errors
     /// The images cannot be read.
@@ -206,7 +206,7 @@ impl Engine {
     /// Pulls an image; `progress` hears of every step.
     ///
     /// # Errors
-    /// What the registry says, or the image cannot be kept; [`crate::ErrorKind::Unavailable`] where another try may do.
+    /// A registry error, or the image cannot be stored; [`crate::ErrorKind::Unavailable`] if a retry may succeed.
     pub async fn pull_image(
         &self,
         reference: &Reference,
@@ -271,7 +271,7 @@ impl Engine {
             until.is_none_or(|until| image.created.is_some_and(|created| created < until))
                 && request.filters.labels_wanted(&image.config.labels)
         };
-        // Of one that is damaged nothing is known: it goes where nothing is asked of an image.
+        // A damaged image has no metadata, so it is pruned only if no filter needs any.
         let takes_any = ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
         let is_meant = |id: &ImageId| takes_any || known.iter().any(|image| image.id == *id && is_meant(image));
         let sizes: Vec<(String, u64)> = known.iter().map(|image| (image.id.to_string(), image.size)).collect();
@@ -302,7 +302,7 @@ pub(crate) async fn pull(
     let told = aside(move || {
         let labels = runtime.images().image(&id)?.config.labels;
         runtime.journal().image("pull", &reference.familiar(), &reference.familiar_name(), &labels);
-        // Of what goes by its digest, there is never a newer one.
+        // A reference by digest never becomes stale.
         if reference.digest().is_none() {
             runtime.images().set_asked_at(&id, Timestamp::now())?;
         }
@@ -313,7 +313,7 @@ pub(crate) async fn pull(
     Ok(pulled)
 }
 
-/// Says in the journal which of the images that were known are gone, or have a name less.
+/// Writes `untag` and `delete` events for the `known` images to the journal.
 fn tell_removal(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
     for removed in removed {
         let (action, image) = match removed {

@@ -1,4 +1,4 @@
-//! Facts of this machine, of this program, and of this node's part in a swarm.
+//! `GET /info` and `GET /version`: information about the host, the skep binary and this node's swarm membership.
 
 mod daemon;
 
@@ -23,7 +23,7 @@ use crate::host;
 use crate::{DOCKER_VERSION, VERSION};
 
 impl Engine {
-    /// Everything there is to say; the part about the swarm never fails, it says what failed.
+    /// The full system information. A failure to read the swarm part is reported in that part, not returned.
     ///
     /// # Errors
     /// The caller is not root, or the records of containers or images cannot be read.
@@ -31,7 +31,10 @@ impl Engine {
         let engine = self.clone();
         let machine = tokio::task::spawn_blocking(move || engine.machine_info()).await;
         let mut info = machine.map_err(|failure| {
-            crate::Error::new(crate::ErrorKind::Internal, format!("reading this machine was interrupted: {failure}"))
+            crate::Error::new(
+                crate::ErrorKind::Internal,
+                format!("collecting host information was interrupted: {failure}"),
+            )
         })??;
         info.swarm = self.swarm_info().await;
         Ok(info)

@@ -1,4 +1,4 @@
-//! The use cases of skep: one function for each docker operation, from a request to an answer.
+//! The engine library: one function for each Docker operation, from request to response.
 //!
 //! ```text
 //! command line ─┐
@@ -6,13 +6,14 @@
 //! agent ────────┘              └────→ cluster (the swarm)
 //! ```
 //!
-//! Called by the command line, by whatever else serves people and programs, and by the swarm's agent (the
-//! [`skep_cluster::executor::Executor`] is here).
+//! Called by the CLI, by the other front ends, and by the swarm agent (the [`skep_cluster::executor::Executor`] is
+//! implemented here).
 //!
 //! Invariants:
 //! - **It prints nothing, reads no environment, knows no command line, keeps no global state, ends no process.**
 //! - Requests and answers are docker's JSON, read and written.
-//! - What concerns this machine only blocks, and needs no async runtime; what asks the swarm or a registry is async.
+//! - Operations on this host are blocking and need no async runtime; those that contact the swarm or a registry are
+//!   async.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit, clippy::disallowed_methods)]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]

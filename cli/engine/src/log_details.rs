@@ -1,5 +1,5 @@
-//! What `logs --details` tells beside each line: the labels and variables of the container that its log driver was told to note
-//! (`--log-opt labels=…`), as docker's drivers do.
+//! The attributes that `logs --details` prints before each line: the container's labels and environment variables
+//! selected with `--log-opt labels=…`, as in Docker's log drivers.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ use crate::error::Result;
 /// By name.
 pub type LogDetails = BTreeMap<String, String>;
 
-/// What stands before a line: a space also where there is nothing to tell.
+/// The prefix of a line. It ends in a space even if there are no details.
 pub fn prefix(details: &LogDetails) -> String {
     let pairs: Vec<String> = details.iter().map(|(name, value)| format!("{name}={value}")).collect();
     format!("{} ", pairs.join(","))
 }
 
-/// The same as one word, whatever is in it: so docker's engine tells it, and its clients take it apart again.
+/// URL-encodes names and values, as Docker's engine does; its clients decode them.
 pub fn escaped(details: &LogDetails) -> LogDetails {
     details.iter().map(|(name, value)| (escape(name), escape(value))).collect()
 }

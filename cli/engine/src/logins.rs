@@ -1,6 +1,6 @@
-//! `POST /auth`, and the way back: the logins with which images are pulled.
+//! Registry login (`POST /auth`) and logout: manages the credentials used to pull images.
 //!
-//! Whose they are, and in which files, the caller says by an [`Environment`].
+//! The caller's [`Environment`] determines the user and the credential files.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::Result;
 
-/// Somebody who logs in.
+/// A login request.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Login {
@@ -43,10 +43,10 @@ pub struct LoggedOut {
     pub removed: bool,
 }
 
-/// Who is logged in at a registry with a user and a password; none: docker.io.
+/// The stored username and password for a registry (default: docker.io).
 ///
 /// # Errors
-/// The name is none of a registry, or a file of credentials cannot be read.
+/// The registry name is invalid, or a credentials file cannot be read.
 pub fn kept_login(server: Option<&str>, environment: &Environment) -> Result<Option<Login>> {
     let kept = skep_image::kept_login(server, &CredentialFiles::for_environment(environment))?;
     let server = server.map(str::to_owned);
@@ -64,8 +64,8 @@ pub async fn login(request: &Login, environment: &Environment) -> Result<LoggedI
     Ok(LoggedIn { server: done.server, file: done.file })
 }
 
-/// Checks a user and a password with a registry, and keeps nothing: that is for who asks on somebody's behalf, or has them
-/// already. Returns the registry, as docker names it.
+/// Verifies a username and password with a registry without storing them, for callers that act for a client or already
+/// have them. Returns the registry, as Docker names it.
 ///
 /// # Errors
 /// [`crate::ErrorKind::Unauthenticated`] if the registry refuses them; `registries.conf` cannot be understood.

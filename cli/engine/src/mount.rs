@@ -1,5 +1,5 @@
-//! A mount as docker's users ask for it, of a container or of a service; what may be asked for; and the same mount in
-//! the swarm's and in the runtime's terms.
+//! The user-facing mount specification of containers and services: validation, and conversion to the swarm's and the
+//! runtime's types.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -61,7 +61,7 @@ pub struct MountSpec {
     pub target: String,
     /// The container may only read.
     pub read_only: bool,
-    /// `z` or `Z`: what SELinux is to call the files of the host; empty leaves them as they are.
+    /// `z` or `Z`: SELinux relabelling of the host files; empty for none.
     pub relabel: String,
     /// `rprivate` and its kin; empty for docker's default.
     pub propagation: String,
@@ -71,7 +71,7 @@ pub struct MountSpec {
     pub not_recursive: bool,
     /// Mounts below the source may be written to although this one may not.
     pub writable_below: bool,
-    /// They may surely not: with skep, this goes without saying.
+    /// Submounts must be read-only, which is skep's default.
     pub read_only_below: bool,
     /// Do not fill a new volume with what the image has there.
     pub no_copy: bool,
@@ -142,7 +142,7 @@ pub fn check(mount: &MountSpec) -> Result<(), String> {
     }
 }
 
-/// There is one driver of volumes.
+/// Accepts only the `local` volume driver.
 ///
 /// # Errors
 /// What to use in another's place.
@@ -248,7 +248,7 @@ pub(crate) fn to_runtime(spec: &MountSpec) -> Result<RuntimeMount, String> {
     Ok(RuntimeMount { kind, target: normalised(&spec.target), read_only: spec.read_only })
 }
 
-/// And back, for who asks what a container was made with.
+/// Converts a runtime mount back, for inspecting a container.
 pub(crate) fn from_runtime(mount: &RuntimeMount) -> MountSpec {
     let spec = MountSpec { target: mount.target.clone(), read_only: mount.read_only, ..MountSpec::default() };
     match mount.kind.clone() {

@@ -30,12 +30,12 @@ use crate::docker::{refuse, refuse_all};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// How long the swarm has to say that a name is taken: this machine's networks can be made without it.
+/// The timeout for asking the swarm whether a name is taken. Local networks can be created without its response.
 const NAME_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Engine {
-    /// Refuses a name that this machine and the swarm would both have: containers would take it for the one network, and
-    /// services for the other. Only a manager knows the swarm's names.
+    /// Rejects a name that a local and a swarm network would share: containers would resolve it to one network,
+    /// services to the other. Only a manager knows the swarm's names.
     ///
     /// # Errors
     /// [`ErrorKind::Conflict`].
@@ -71,8 +71,8 @@ impl Engine {
         }
     }
 
-    /// [`Self::create_network`] for who has no async runtime: blocks, and makes a bridge; `None` for an overlay, which
-    /// is the swarm's to make. It does not ask the swarm whether the name is taken.
+    /// [`Self::create_network`] without an async runtime: blocks and creates a local network. Returns `None` for an
+    /// overlay, which the swarm creates. Does not check the name against the swarm.
     ///
     /// # Errors
     /// As [`Self::create_network`].
@@ -80,7 +80,7 @@ impl Engine {
         self.make_network(request, false)
     }
 
-    /// A network of another engine's on this machine, which has the addresses there still.
+    /// Creates a network migrated from another engine on this host, which still holds its addresses.
     ///
     /// # Errors
     /// As [`Self::create_network`].
@@ -95,7 +95,7 @@ impl Engine {
     fn make_network(&self, request: &CreateRequest, moves_here: bool) -> Result<Option<String>> {
         refuse_unknown(request)?;
         let driver = if request.driver.is_empty() { "bridge" } else { request.driver.as_str() };
-        // Settings are this machine's, whoever is to have them: as docker, neither driver nor scope counts.
+        // A config-only network is always local: as in Docker, driver and scope are ignored.
         let (driver, scope) = match request.config_only {
             Some(true) => ("bridge", None),
             _ => (driver, request.scope.as_deref()),
@@ -146,8 +146,8 @@ impl Engine {
         }
     }
 
-    /// [`Self::inspect_network`] for who has no async runtime: blocks, and looks at a network of this machine; `None` for
-    /// one that may be the swarm's.
+    /// [`Self::inspect_network`] without an async runtime: blocks and inspects a local network. Returns `None` if it
+    /// may be a swarm network.
     ///
     /// # Errors
     /// As [`Self::inspect_network`].
@@ -180,8 +180,8 @@ impl Engine {
         }
     }
 
-    /// The network that a name stands for which is none of this machine's: the swarm's of that name, or else the one, here or
-    /// there, whose id begins with it.
+    /// Resolves a name that is not clearly a local network's: to the swarm network of that name, or else to the local
+    /// or swarm network with that id prefix.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] where ids of both begin with it, or the swarm cannot be asked.
@@ -235,7 +235,8 @@ pub(crate) fn overlay(request: &CreateRequest) -> Result<CreateNetworkRequest> {
     let Pools { ipv4, ipv6 } = pools(request)?;
     if ipv6.as_ref().is_some_and(|pool| Ipv6Pool { subnet: pool.subnet, ..Ipv6Pool::default() } != *pool) {
         return Err(Error::bad_argument(
-            "on an overlay the IPv6 addresses follow from the IPv4 addresses: leave out their gateway, range and others",
+            "on an overlay the IPv6 addresses follow from the IPv4 addresses: leave out the IPv6 gateway, range and \
+             auxiliary addresses",
         ));
     }
     let ipv6_subnet = ipv6.map(|pool| pool.subnet.unwrap_or_else(skep_net::unique_local_subnet));
@@ -364,7 +365,7 @@ fn several_subnets(driver: &str) -> Error {
     }
 }
 
-/// What belongs to a subnet has none.
+/// Rejects a gateway, range or auxiliary address that has no subnet.
 fn refuse_homeless(config: &IpamPool) -> Result<()> {
     let homeless = [
         ("gateway", given(&config.gateway).is_some()),
@@ -411,7 +412,7 @@ fn config_from(request: &CreateRequest) -> Option<String> {
 }
 
 fn of_machine(request: &CreateRequest, driver: &str) -> Result<NetworkSpec> {
-    // Whoever is on this machine may join anyway: Compose asks for it each time.
+    // `attachable` is accepted: any local container may join anyway, and Compose always sets it.
     if request.ingress {
         return Err(Error::bad_argument("--ingress is for overlay networks only: add --driver overlay"));
     }

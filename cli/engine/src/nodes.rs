@@ -1,4 +1,4 @@
-//! Nodes of the swarm: look at, list, change, promote and demote, remove.
+//! Swarm nodes: inspect, list, update, promote, demote and remove.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::time::{rfc3339, timestamp};
 
-/// How often a change may meet somebody else's.
+/// How often an update is attempted if it conflicts with concurrent updates.
 const CHANGES_MAX: usize = 6;
 
 /// Which nodes are asked for.
@@ -31,7 +31,7 @@ pub struct ListNodes {
 }
 
 impl ListNodes {
-    /// Refuses what cannot be read, before anybody is asked.
+    /// Validates the filters without contacting the swarm.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`].
@@ -51,7 +51,7 @@ impl ListNodes {
         filters.any("id", |id| node.id.starts_with(id))
             && filters.any("name", |name| node.hostname().starts_with(name))
             && filters.any("role", |role| node.spec.role.as_deref() == Some(role))
-            // Whoever has a certificate is accepted.
+            // Every node with a certificate is accepted.
             && filters.any("membership", |membership| membership == "accepted")
             && filters.labels("node.label", node.spec.labels.as_ref().unwrap_or(&empty))
             && filters.labels("label", node.description.engine.labels.as_ref().unwrap_or(&empty))
@@ -73,7 +73,7 @@ pub struct NodeChange {
 }
 
 impl NodeChange {
-    /// Refuses words that are none, before anybody is asked.
+    /// Validates the availability and role without contacting the swarm.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`].
@@ -155,7 +155,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// Changes a node's specification; what somebody else changed meanwhile is read again, and changed again.
+    /// Updates a node's specification; after a version conflict, reads it again and retries.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], also for a label to be removed, [`ErrorKind::BadArgument`],
@@ -173,7 +173,7 @@ impl Swarm {
         }
     }
 
-    /// Wants a node to be a manager or a worker; whether it was to be something else until now.
+    /// Sets a node's desired role; returns whether it changed.
     ///
     /// # Errors
     /// As [`Swarm::change_node`], and what the managers say of one that they need.
@@ -259,12 +259,12 @@ fn plugins() -> Vec<docker::Plugin> {
     plugins.collect()
 }
 
-/// A node's specification from docker's request. Who does not say what the node is to be does not know what it is.
+/// Converts Docker's request to a node specification. Role and availability are required.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for a word that is none.
+/// [`ErrorKind::BadArgument`] for an unknown role or availability.
 fn spec(request: &docker::NodeSpec) -> Result<NodeSpec> {
-    // Portainer says again what the address says.
+    // Portainer repeats the id and version from the URL in the body.
     let mut other = request.other.clone();
     other.retain(|name, _| !["Id", "Version"].contains(&name.as_str()));
     refuse_all(&other)?;

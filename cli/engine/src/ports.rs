@@ -1,4 +1,4 @@
-//! The protocols of published ports: the swarm's and `net`'s. Used by the worker and by whoever reads a specification.
+//! Converts port protocols between the swarm's and `net`'s types. Used by the worker and when parsing a specification.
 
 use skep_cluster::api::PortProtocol as ApiProtocol;
 use skep_net::PortProtocol;

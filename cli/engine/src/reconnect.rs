@@ -1,17 +1,17 @@
-//! Answers of the managers that go on, and break off when another one leads.
+//! Reconnects a streaming request to the managers after a leader change.
 
 use std::time::Duration;
 
 use skep_cluster::Error;
 
-/// How often the managers are asked again for what broke off, each time after a pause.
+/// How often a broken request is retried, with a delay between attempts.
 const ATTEMPTS: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Asks whoever leads now for the rest of what ended with `error`.
+/// Repeats a request that failed with `error`, against the current leader.
 ///
 /// # Errors
-/// What the managers refuse; the last reason if nobody leads for long.
+/// The managers' rejection, or the last error if there is no leader for a long time.
 pub(crate) async fn ask_again<T, F: Future<Output = Result<T, Error>>>(
     mut error: Error,
     ask: impl Fn() -> F,

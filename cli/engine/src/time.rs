@@ -1,5 +1,5 @@
-//! Moments: the swarm's, which are nanoseconds since 1970 (0 for never), docker's JSON's, and those that flags and
-//! filters name.
+//! Timestamp conversions: the swarm's nanoseconds since 1970 (0 for never), Docker's JSON format, and the time
+//! arguments of flags and filters.
 
 use jiff::Timestamp;
 use skep_common::duration;
@@ -19,7 +19,7 @@ pub fn rfc3339(time: Option<Timestamp>) -> String {
     }
 }
 
-/// A moment: a date, seconds since 1970, or a duration before now.
+/// Parses a date, seconds since 1970, or a duration before now.
 ///
 /// # Errors
 /// It is none of these; in docker's words.

@@ -1,4 +1,4 @@
-//! `GET /system/df`: what takes how much of the disk.
+//! `GET /system/df`: disk usage of images, containers, volumes and the build cache.
 
 use crate::images::layer_usage::Layers;
 
@@ -11,7 +11,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::images::ListImages;
 
-/// A kind of things that take room.
+/// A kind of object that uses disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Images.
@@ -20,7 +20,7 @@ pub enum Kind {
     Container,
     /// Volumes.
     Volume,
-    /// What builds have left for those after them.
+    /// The build cache.
     BuildCache,
 }
 
@@ -42,7 +42,7 @@ impl Kind {
         }
     }
 
-    /// Its field in what is told of the disk.
+    /// Its field name in the disk usage response.
     pub fn field(self) -> &'static str {
         match self {
             Self::Image => "Images",
@@ -76,7 +76,7 @@ pub struct Totals {
     /// How many there are.
     #[serde(rename = "TotalCount")]
     pub total: usize,
-    /// What would be free without those that nobody uses.
+    /// The bytes that removing the unused ones would free.
     pub reclaimable: i64,
     /// What all of them take.
     #[serde(rename = "TotalSize")]
@@ -126,7 +126,7 @@ impl Engine {
     pub fn disk_usage(&self, kinds: &[Kind]) -> Result<DiskUsage> {
         let wants = |kind| kinds.contains(&kind);
         let mut usage = DiskUsage::default();
-        // Volumes are told by how many containers they are used.
+        // Containers are always listed, because volumes report how many use them.
         let listed = ListContainers { all: true, size: wants(Kind::Container), ..ListContainers::default() };
         let containers = self.list_containers(&listed)?;
         if wants(Kind::Image) {

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::mount::check_driver;
 
-/// Which unused volumes go.
+/// Selects the unused volumes to prune.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneVolumes {
@@ -22,7 +22,7 @@ pub struct PruneVolumes {
     pub filters: Filters,
 }
 
-/// What went.
+/// The result of a volume prune.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PrunedVolumes {
@@ -33,7 +33,7 @@ pub struct PrunedVolumes {
 }
 
 impl PruneVolumes {
-    /// Refuses what cannot be read; returns whether volumes with a name go, too.
+    /// Validates the filters; returns whether named volumes are removed too.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -101,7 +101,7 @@ impl Engine {
             container.mounts.iter().any(|mount| mount.kind == "volume" && mount.name == name)
         };
         let usage = |volume: &Volume| {
-            // Of files that are elsewhere nothing is known while nobody uses them.
+            // The size of a volume with mount options is unknown while it is not mounted.
             let size = volume.options.is_empty().then(|| directory_size(&volume.mountpoint).disk_bytes);
             let users = containers.iter().filter(|container| uses(container, &volume.name)).count();
             let ref_count = i64::try_from(users).unwrap_or(i64::MAX);

@@ -1,4 +1,4 @@
-//! Flags of `secret …` and `config …`, which differ in their words, and in what makes a new one.
+//! Flags shared by `secret …` and `config …`, which differ only in their help texts and in `create`.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -27,7 +27,7 @@ pub(crate) enum Command<K: Kind> {
     #[command(about = K::CREATE)]
     Create(K::Create),
     /// `history`
-    #[command(about = format!("List the versions of a {}, and who uses them", K::NAME))]
+    #[command(about = format!("List the versions of a {} and the services that use them", K::NAME))]
     History(History<K>),
     /// `inspect`
     #[command(about = format!("Display detailed information on one or more {}s", K::NAME))]
@@ -42,7 +42,7 @@ pub(crate) enum Command<K: Kind> {
     #[command(about = format!("Return to an earlier version of a {}", K::NAME))]
     Rollback(Rollback<K>),
     /// `update`
-    #[command(about = format!("Give a {} another content, and the services that use it", K::NAME))]
+    #[command(about = format!("Update the content of a {} and the services that use it", K::NAME))]
     Update(Update<K>),
 }
 
@@ -90,13 +90,13 @@ pub(crate) struct Update<K: Kind> {
     /// How to wait.
     #[command(flatten)]
     pub progress: ProgressFlags,
-    /// What becomes of running tasks this time, whatever their services say ("restart", "signal=NAME", "none")
+    /// Action for running tasks in this update, overriding their services' setting ("restart", "signal=NAME", "none")
     #[arg(long, value_name = "string")]
     pub on_change: Option<String>,
     /// Which.
     #[arg(value_name = K::PLACE, help = format!("The {}", K::NAME))]
     pub name: String,
-    /// What it is to hold
+    /// File with the new content, or '-' for STDIN
     #[arg(value_name = "file|-")]
     pub file: String,
     #[arg(skip)]
@@ -113,7 +113,7 @@ pub(crate) struct Rollback<K: Kind> {
     /// Which.
     #[arg(value_name = K::PLACE, help = format!("The {}", K::NAME))]
     pub name: String,
-    /// Which version; the one before the present one if none is given
+    /// Version to restore (default: the previous one)
     #[arg(value_name = "VERSION")]
     pub version: Option<u64>,
     #[arg(skip)]
@@ -127,7 +127,7 @@ pub(crate) struct History<K: Kind> {
     /// Format output using a custom template: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long, value_name = "string")]
     pub format: Option<String>,
-    /// Only display the versions' numbers
+    /// Only display version numbers
     #[arg(short, long)]
     pub quiet: bool,
     /// Which.

@@ -37,7 +37,7 @@ pub(crate) struct Build {
     /// Cache export destinations (e.g., "type=registry,ref=user/app:cache")
     #[arg(long, value_name = "strings")]
     pub cache_to: Vec<String>,
-    /// Compress the build context (none is sent)
+    /// Compress the build context (no effect: the context is not uploaded)
     #[arg(long)]
     pub compress: bool,
     /// `--disable-content-trust`
@@ -61,19 +61,19 @@ pub(crate) struct Build {
     /// Name of the Dockerfile (Default is "PATH/Dockerfile")
     #[arg(short, long, value_name = "string")]
     pub file: Option<String>,
-    /// Always remove intermediate containers (none is kept)
+    /// Always remove intermediate containers (no effect: they are always removed)
     #[arg(long)]
     pub force_rm: bool,
     /// Write the image ID to the file
     #[arg(long, value_name = "string")]
     pub iidfile: Option<String>,
-    /// How "RUN" instructions are kept apart from this machine ("oci", "chroot")
+    /// Isolation of "RUN" instructions from the host ("oci", "chroot")
     #[arg(long, value_name = "string")]
     pub isolation: Option<String>,
     /// Set metadata for an image
     #[arg(long, value_name = "list")]
     pub label: Vec<String>,
-    /// Keep the image here, also where --push is given
+    /// Load the image into the local store, even with --push
     #[arg(long)]
     pub load: bool,
     /// Memory limit
@@ -100,7 +100,7 @@ pub(crate) struct Build {
     /// Set type of progress output ("auto", "plain", "tty", "quiet", "rawjson")
     #[arg(long, value_name = "string", default_value = "auto", value_parser = PROGRESS)]
     pub progress: String,
-    /// Keep with the image how it was built ("true", "mode=max"), for BuildKit
+    /// Attach a provenance attestation ("true", "mode=max"), for BuildKit
     #[arg(long, value_name = "string")]
     pub provenance: Option<String>,
     /// Always attempt to pull all referenced images
@@ -112,10 +112,10 @@ pub(crate) struct Build {
     /// Suppress the build output and print image ID on success
     #[arg(short, long)]
     pub quiet: bool,
-    /// Remove intermediate containers after a successful build (none is kept)
+    /// Remove intermediate containers after a successful build (no effect: they are always removed)
     #[arg(long)]
     pub rm: bool,
-    /// Keep with the image a list of what is in it ("true", "generator=IMAGE"), for BuildKit
+    /// Attach an SBOM attestation ("true", "generator=IMAGE"), for BuildKit
     #[arg(long, value_name = "string")]
     pub sbom: Option<String>,
     /// Secret to expose to the build (format: "id=mysecret[,src=/local/secret]")
@@ -142,7 +142,7 @@ pub(crate) struct Build {
     /// Ulimit options
     #[arg(long, value_name = "ulimit")]
     pub ulimit: Vec<String>,
-    /// What is built: a directory, an address, or '-' for the standard input
+    /// Build context: a directory, a URL, or '-' for STDIN
     #[arg(value_name = "PATH | URL | -")]
     pub context: String,
 }

@@ -21,7 +21,7 @@ pub(crate) struct Compose {
 /// Which project is meant, and where it is described.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ProjectFlags {
-    /// Specify a file of variables in place of ".env"
+    /// Read variables from this file instead of ".env"
     #[arg(long, value_name = "string")]
     pub env_file: Vec<String>,
     /// Compose configuration files
@@ -84,7 +84,7 @@ pub(crate) enum Command {
     Top(Services),
     /// Create and start containers
     Up(Box<Up>),
-    /// Show the version of Docker Compose that skep follows
+    /// Show the Docker Compose version that skep is compatible with
     Version(Version),
 }
 
@@ -116,7 +116,7 @@ pub(crate) struct Build {
     /// Suppress the build output
     #[arg(short, long)]
     pub quiet: bool,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -140,7 +140,7 @@ pub(crate) struct Config {
     /// Print the service names, one per line
     #[arg(long)]
     pub services: bool,
-    /// Services that are there whatever their profiles
+    /// Services to include regardless of their profiles
     #[arg(value_name = "SERVICE")]
     pub named: Vec<String>,
 }
@@ -157,10 +157,10 @@ pub(crate) struct Copy {
     /// Index of the container if service has multiple replicas
     #[arg(long, value_name = "int")]
     pub index: Option<u64>,
-    /// From where
+    /// Source path
     #[arg(value_name = "SRC_PATH")]
     pub source: String,
-    /// Where to
+    /// Destination path
     #[arg(value_name = "DEST_PATH")]
     pub destination: String,
 }
@@ -190,7 +190,7 @@ pub(crate) struct Create {
     /// Scale SERVICE to NUM instances. Overrides the scale setting in the Compose file if present
     #[arg(long, value_name = "SERVICE=NUM", value_parser = scale)]
     pub scale: Vec<(String, u64)>,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -253,7 +253,7 @@ pub(crate) struct Images {
     /// Only display IDs
     #[arg(short, long)]
     pub quiet: bool,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -268,7 +268,7 @@ pub(crate) struct Kill {
     /// SIGNAL to send to the container
     #[arg(short, long, value_name = "string", default_value = "SIGKILL", value_parser = options::signal_name)]
     pub signal: String,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -292,7 +292,7 @@ pub(crate) struct Logs {
     /// Show logs before a timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes)
     #[arg(long, value_name = "string")]
     pub until: Option<String>,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -336,7 +336,7 @@ pub(crate) struct Port {
     /// The service
     #[arg(value_name = "SERVICE")]
     pub service: String,
-    /// Only this port
+    /// Show only the mapping of this port
     #[arg(value_name = "PRIVATE_PORT")]
     pub port: Option<u16>,
 }
@@ -360,7 +360,7 @@ pub(crate) struct List {
     /// Display services
     #[arg(long)]
     pub services: bool,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub named: Vec<String>,
 }
@@ -378,7 +378,7 @@ pub(crate) struct Pull {
     /// Pull without printing progress information
     #[arg(short, long)]
     pub quiet: bool,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -396,7 +396,7 @@ pub(crate) struct Push {
     /// Push without printing progress information
     #[arg(short, long)]
     pub quiet: bool,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -414,7 +414,7 @@ pub(crate) struct Remove {
     /// Remove any anonymous volumes attached to containers
     #[arg(short, long)]
     pub volumes: bool,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -471,7 +471,7 @@ pub(crate) struct Run {
 #[derive(Debug, Args)]
 #[command(override_usage = "[SERVICE...]")]
 pub(crate) struct Services {
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -483,7 +483,7 @@ pub(crate) struct Stop {
     /// Specify a shutdown timeout in seconds
     #[arg(short, long, value_name = "int")]
     pub timeout: Option<i64>,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }

@@ -29,7 +29,7 @@ pub(crate) struct Create {
     /// The config's name
     #[arg(value_name = "CONFIG")]
     pub name: String,
-    /// What it holds
+    /// File with the content, or '-' for STDIN
     #[arg(value_name = "file|-")]
     pub file: String,
 }

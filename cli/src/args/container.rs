@@ -1,4 +1,4 @@
-//! Flags of `container …` and its short cuts.
+//! Flags of `container …` and its top-level aliases.
 
 use clap::{Args, Subcommand};
 use skep_common::{human, limits};
@@ -123,7 +123,7 @@ pub(crate) struct Export {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] IMAGE [COMMAND] [ARG...]")]
 pub(crate) struct Run {
-    /// What `create` has, too.
+    /// Flags shared with `create`.
     #[command(flatten)]
     pub create: ContainerFlags,
     /// Run container in background and print container ID
@@ -148,7 +148,7 @@ pub(crate) type Bytes = std::vec::Vec<u8>;
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] IMAGE [COMMAND] [ARG...]")]
 pub(crate) struct Create {
-    /// What `run` has, too.
+    /// Flags shared with `run`.
     #[command(flatten)]
     pub create: ContainerFlags,
     /// Image, command and arguments
@@ -171,7 +171,7 @@ pub(crate) struct ContainerFlags {
     /// Block IO (relative weight), between 10 and 1000, or 0 to disable (default 0)
     #[arg(long, value_name = "uint16")]
     pub blkio_weight: Option<u16>,
-    /// `--device-read-bps` and its like.
+    /// `--device-read-bps` and the other block I/O limits.
     #[command(flatten)]
     pub block_devices: BlockFlags,
     /// Add Linux capabilities
@@ -192,7 +192,7 @@ pub(crate) struct ContainerFlags {
     /// `--cpu…`
     #[command(flatten)]
     pub processors: CpuFlags,
-    /// Add a host device to the container, by its path or by its name (vendor.com/class=name)
+    /// Add a host device to the container, by path or CDI name (vendor.com/class=name)
     #[arg(long, value_name = "list")]
     pub device: Vec<String>,
     /// Add a rule to the cgroup allowed devices list
@@ -213,7 +213,7 @@ pub(crate) struct ContainerFlags {
     /// Overwrite the default ENTRYPOINT of the image
     #[arg(long, value_name = "string")]
     pub entrypoint: Option<String>,
-    /// `--env` and its like.
+    /// `--env` and `--env-file`.
     #[command(flatten)]
     pub environment: EnvFlags,
     /// Expose a port or a range of ports
@@ -330,7 +330,7 @@ pub(crate) struct ContainerFlags {
     /// Automatically remove the container and its associated anonymous volumes when it exits
     #[arg(long)]
     pub rm: bool,
-    /// Runtime to use for this container (only skep's own, which answers to "runc", too)
+    /// Runtime to use for this container (only the built-in runtime, also accepted as "runc")
     #[arg(long, value_name = "string")]
     pub runtime: Option<String>,
     /// Security Options
@@ -363,7 +363,7 @@ pub(crate) struct ContainerFlags {
     /// Username or UID (format: <name|uid>[:<group|gid>])
     #[arg(short, long, value_name = "string")]
     pub user: Option<String>,
-    /// User namespace to use ("host", "auto" for ids of its own, "auto:size=NUMBER")
+    /// User namespace to use ("host", "auto" for a private ID range, "auto:size=NUMBER")
     #[arg(long, value_name = "string")]
     pub userns: Option<String>,
     /// UTS namespace to use
@@ -383,7 +383,7 @@ pub(crate) struct ContainerFlags {
     pub workdir: Option<String>,
 }
 
-/// Which environment variables a program gets.
+/// Environment variable flags.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct EnvFlags {
     /// Set environment variables
@@ -394,7 +394,7 @@ pub(crate) struct EnvFlags {
     pub env_file: Vec<String>,
 }
 
-/// How much of the processors a container may use.
+/// CPU limit flags.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CpuFlags {
     /// Limit CPU CFS (Completely Fair Scheduler) period
@@ -423,7 +423,7 @@ pub(crate) struct CpuFlags {
     pub cpuset_mems: Option<String>,
 }
 
-/// How much memory a container may use.
+/// Memory limit flags.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MemoryFlags {
     /// Memory limit
@@ -441,7 +441,7 @@ pub(crate) struct MemoryFlags {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] CONTAINER COMMAND [ARG...]")]
 pub(crate) struct Exec {
-    /// How.
+    /// Flags shared with `service exec`.
     #[command(flatten)]
     pub flags: ExecFlags,
     /// Container, command and arguments
@@ -458,7 +458,7 @@ pub(crate) struct ExecFlags {
     /// Override the key sequence for detaching a container
     #[arg(long, value_name = "string", value_parser = options::detach_keys)]
     pub detach_keys: Option<Bytes>,
-    /// `--env` and its like.
+    /// `--env` and `--env-file`.
     #[command(flatten)]
     pub environment: EnvFlags,
     /// Keep STDIN open even if not attached
@@ -521,7 +521,7 @@ pub(crate) struct Logs {
     /// Show timestamps
     #[arg(short, long)]
     pub timestamps: bool,
-    /// Show logs before a timestamp or relative
+    /// Show logs before a timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m")
     #[arg(long, value_name = "string")]
     pub until: Option<String>,
     /// The container
@@ -557,7 +557,7 @@ pub(crate) struct Names {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] CONTAINER")]
 pub(crate) struct Attach {
-    /// How.
+    /// Flags shared with `service attach`.
     #[command(flatten)]
     pub flags: AttachFlags,
     /// The container
@@ -586,13 +586,13 @@ pub(crate) struct AttachFlags {
     override_usage = "[OPTIONS] CONTAINER:SRC_PATH DEST_PATH|-\n       skep cp [OPTIONS] SRC_PATH|- CONTAINER:DEST_PATH"
 )]
 pub(crate) struct Copy {
-    /// How.
+    /// Flags shared with `service cp`.
     #[command(flatten)]
     pub flags: CopyFlags,
-    /// From where
+    /// Source path
     #[arg(value_name = "SRC_PATH")]
     pub source: String,
-    /// Where to
+    /// Destination path
     #[arg(value_name = "DEST_PATH")]
     pub destination: String,
 }
@@ -681,7 +681,7 @@ pub(crate) struct Rename {
     /// The container
     #[arg(value_name = "CONTAINER")]
     pub container: String,
-    /// Its new name
+    /// The new name
     #[arg(value_name = "NEW_NAME")]
     pub name: String,
 }
@@ -693,7 +693,7 @@ pub(crate) struct Port {
     /// The container
     #[arg(value_name = "CONTAINER")]
     pub container: String,
-    /// Only this port
+    /// Show only the mapping of this port
     #[arg(value_name = "PRIVATE_PORT")]
     pub port: Option<String>,
 }
@@ -702,7 +702,7 @@ pub(crate) struct Port {
 #[derive(Debug, Args)]
 #[command(override_usage = "CONTAINER [ps OPTIONS]")]
 pub(crate) struct Top {
-    /// The container, and options of ps: "aux", "-ef", or "-o" with names of columns
+    /// The container, followed by ps options: "aux", "-ef", or "-o" with column names
     #[arg(required = true, trailing_var_arg = true, value_name = "CONTAINER")]
     pub words: Vec<String>,
 }

@@ -1,9 +1,9 @@
-//! Flags that docker takes still and that do nothing any more, of which it says so.
+//! Deprecated flags that Docker still accepts. They have no effect and print a warning.
 
 use clap::Args;
 use skep_common::human;
 
-/// What chose images by docker's own signatures.
+/// The flag of Docker Content Trust, Docker's former image signature verification.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ContentTrust {
     /// Skip image verification (deprecated)
@@ -11,7 +11,7 @@ pub(crate) struct ContentTrust {
     pub disable_content_trust: Option<bool>,
 }
 
-/// What kernels no longer limit by itself.
+/// The kernel memory limit, which kernels no longer enforce separately.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct KernelMemory {
     /// Kernel memory limit (deprecated)
@@ -20,7 +20,7 @@ pub(crate) struct KernelMemory {
 }
 
 impl ContentTrust {
-    /// Tells who gives it.
+    /// Prints a deprecation warning if the flag is set.
     pub(crate) fn warn(&self) {
         if self.disable_content_trust.is_some() {
             eprintln!("Flag --disable-content-trust has been deprecated, support for docker content trust was removed");
@@ -29,7 +29,7 @@ impl ContentTrust {
 }
 
 impl KernelMemory {
-    /// Tells who gives it.
+    /// Prints a deprecation warning if the flag is set.
     pub(crate) fn warn(&self) {
         if self.kernel_memory.is_some() {
             eprintln!("Flag --kernel-memory has been deprecated, and no longer supported by the kernel");

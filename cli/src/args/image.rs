@@ -1,4 +1,4 @@
-//! Flags of `image …`, `login`, `logout` and their short cuts.
+//! Flags of `image …`, its top-level aliases, `login` and `logout`.
 
 use clap::{Args, Subcommand};
 
@@ -13,7 +13,7 @@ use crate::parse::filter::{self, Filter};
 pub(crate) enum Command {
     /// Build an image from a Dockerfile
     Build(Box<Build>),
-    /// Show which nodes of the swarm have the images of its services
+    /// Show which swarm nodes have each service image
     Distribution(Distribution),
     /// Show the history of an image
     History(History),
@@ -72,7 +72,7 @@ pub(crate) struct Push {
     /// `--disable-content-trust`
     #[command(flatten)]
     pub content_trust: ContentTrust,
-    /// Push only an image that is for this platform: 'os[/arch[/variant]]' (eg. linux/amd64)
+    /// Push the image only if it matches this platform: 'os[/arch[/variant]]' (e.g., linux/amd64)
     #[arg(long, value_name = "string")]
     pub platform: Option<String>,
     /// Suppress verbose output
@@ -99,7 +99,7 @@ pub(crate) struct Search {
     /// Don't truncate output
     #[arg(long)]
     pub no_trunc: bool,
-    /// What to look for, with a registry in front if it is not Docker Hub
+    /// Search term; prefix it with a registry to search outside Docker Hub
     #[arg(value_name = "TERM")]
     pub term: String,
 }
@@ -183,7 +183,7 @@ pub(crate) struct Import {
     /// Set platform if server is multi-platform capable
     #[arg(long, value_name = "string")]
     pub platform: Option<String>,
-    /// Where the archive is
+    /// Archive file or URL, or "-" to read from STDIN
     #[arg(value_name = "file|URL|-")]
     pub source: String,
     /// The image's name
@@ -207,7 +207,7 @@ pub(crate) struct List {
     /// Don't truncate output
     #[arg(long)]
     pub no_trunc: bool,
-    /// Only images of this repository
+    /// Show only images from this repository
     #[arg(value_name = "REPOSITORY")]
     pub repository: Option<String>,
 }
@@ -222,7 +222,7 @@ pub(crate) struct Remove {
     /// Do not delete untagged parents
     #[arg(long)]
     pub no_prune: bool,
-    /// Remove only an image for the given platform. Formatted as "os[/arch[/variant]]" (e.g., "linux/amd64")
+    /// Remove the image only if it matches the given platform. Formatted as "os[/arch[/variant]]" (e.g., "linux/amd64")
     #[arg(long, value_name = "strings", value_delimiter = ',')]
     pub platform: Vec<String>,
     /// The images
@@ -252,7 +252,7 @@ pub(crate) struct Tag {
     /// The image
     #[arg(value_name = "SOURCE_IMAGE")]
     pub source: String,
-    /// Its new name
+    /// The new name and tag
     #[arg(value_name = "TARGET_IMAGE")]
     pub target: String,
 }

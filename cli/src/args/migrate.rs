@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Bring over images, volumes, networks, containers and the swarm of a docker daemon on this machine
+    /// Import images, volumes, networks, containers and the swarm from a Docker daemon on this host
     Docker(Docker),
 }
 
@@ -14,7 +14,7 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Docker {
-    /// Print what would be done, and do nothing
+    /// Print the migration plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
     /// Do not prompt for confirmation
@@ -23,19 +23,19 @@ pub(crate) struct Docker {
     /// Format the plan of a dry run using a custom template: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long, value_name = "string")]
     pub format: Option<String>,
-    /// Socket of the docker daemon
+    /// Socket of the Docker daemon
     #[arg(long, value_name = "string", default_value = "unix:///var/run/docker.sock")]
     pub from: String,
-    /// Copy volumes also while running containers write into them
+    /// Copy volumes even if running containers are writing to them
     #[arg(long)]
     pub live: bool,
-    /// Bring over only these: "images", "volumes", "networks", "containers", "swarm"
+    /// Migrate only these types: "images", "volumes", "networks", "containers", "swarm"
     #[arg(long, value_name = "list", value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Start containers and services that docker does not run any more
+    /// Start containers and services that are no longer running in Docker
     #[arg(long)]
     pub start: bool,
-    /// Copy the files of volumes ("copy"), or mount them from where docker has them ("reference")
+    /// Copy volume data ("copy"), or mount it from Docker's directory ("reference")
     #[arg(long, value_name = "string", default_value = "copy")]
     pub volumes: String,
 }

@@ -1,9 +1,9 @@
-//! The tree of commands and their flags, as docker's users know them.
+//! The clap definitions of all commands and flags, compatible with the Docker CLI.
 //!
-//! Types only: what a command does is in [`crate::commands`], what a value means in [`crate::parse`].
-//! [`usage`] turns clap's errors into docker's words and exit codes.
+//! Types only: commands are implemented in [`crate::commands`], and values are parsed in [`crate::parse`]. [`usage`]
+//! converts clap's errors to Docker's messages and exit codes.
 
-// These comments are the help that users read, brackets and all.
+// Doc comments here are the `--help` text, so their brackets are not links or HTML.
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, rustdoc::bare_urls)]
 
 pub(crate) mod blob;
@@ -53,15 +53,15 @@ pub(crate) struct Cli<C: Subcommand = Command> {
     /// Set the logging level ("debug", "info", "warn", "error", "fatal")
     #[arg(short = 'l', long, value_name = "string")]
     pub log_level: Option<String>,
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Option<C>,
 }
 
-/// Where this node keeps its things; accepted before and after the command.
+/// Locations of this node's state; accepted before and after the command.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Global {
-    /// Directory of what survives a reboot
+    /// Directory for persistent state
     #[arg(
         long,
         global = true,
@@ -71,7 +71,7 @@ pub(crate) struct Global {
         value_name = "directory"
     )]
     pub root: PathBuf,
-    /// Directory of live state
+    /// Directory for runtime state
     #[arg(
         long,
         global = true,
@@ -81,7 +81,7 @@ pub(crate) struct Global {
         value_name = "directory"
     )]
     pub run_root: PathBuf,
-    /// Cgroup below which the containers' cgroups are made
+    /// Parent cgroup for containers
     #[arg(
         long,
         global = true,
@@ -93,7 +93,8 @@ pub(crate) struct Global {
     pub cgroup_parent: String,
 }
 
-/// Those of [`Command`] that scripts run again and again. To make the names of all others takes a fifth of a short command's time.
+/// The subset of [`Command`] that scripts run most often. Registering all the other commands takes a fifth of a short
+/// command's run time.
 #[derive(Subcommand)]
 #[command(defer = true)]
 #[allow(dead_code, reason = "words are matched against these, and become a `Command`")]
@@ -111,7 +112,7 @@ enum Frequent {
     Service(service::Command),
 }
 
-/// The commands, those under a noun and docker's short cuts.
+/// All commands: the management commands and Docker's top-level aliases.
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
@@ -189,7 +190,7 @@ pub(crate) enum Command {
     Create(Box<container::Create>),
     /// Inspect changes to files or directories on a container's filesystem
     Diff(container::Diff),
-    /// Get real time events from this machine and its swarm
+    /// Get real time events from this host and its swarm
     Events(system::Events),
     /// Export a container's filesystem as a tar archive
     Export(container::Export),
@@ -238,21 +239,21 @@ pub(crate) enum Command {
 
     /// Run this node's swarm agent in the foreground
     Agent(system::Agent),
-    /// Serve docker's Engine API to the docker CLI, Compose and their like
+    /// Serve the Docker Engine API for the Docker CLI, Compose and other clients
     Api(system::Api),
-    /// Show the swarm in a browser
+    /// Serve a web dashboard for the swarm
     Dashboard(system::Dashboard),
-    /// Watch the swarm, or this machine's containers, in the terminal
+    /// Open a terminal UI for the swarm or this host's containers
     Ui(system::Ui),
-    /// Run containers from OCI bundles, as runc does
+    /// Run containers from OCI bundles (runc-compatible)
     #[command(subcommand, override_usage = "[OPTIONS] COMMAND")]
     Oci(oci::Command),
-    /// Bring over what another engine has on this machine
+    /// Migrate from another container engine on this host
     #[command(subcommand, override_usage = "COMMAND")]
     Migrate(migrate::Command),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completion(system::Completion),
-    /// Write a manual page for each command
+    /// Generate man pages for all commands
     Man(system::Man),
 }
 
@@ -298,7 +299,7 @@ pub(crate) struct TopFlags {
     pub no_stream: bool,
 }
 
-/// The flags of what replaces tasks of several services.
+/// The flags of commands that replace the tasks of several services.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ProgressFlags {
     /// Exit immediately instead of waiting for the services to converge

@@ -15,7 +15,7 @@ pub(crate) enum Command {
     Create(Create),
     /// Disconnect a container from a network
     Disconnect(Disconnect),
-    /// Say what is wrong with the network of this machine, or of all nodes
+    /// Diagnose network problems on this host or on all nodes
     Doctor(Doctor),
     /// Display detailed information on one or more networks
     Inspect(Inspect),
@@ -66,13 +66,13 @@ pub(crate) struct Connect {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Doctor {
-    /// Look at every node of the swarm
+    /// Check every node in the swarm
     #[arg(long)]
     pub all_nodes: bool,
     /// Format output using a custom template: 'json', or a Go template
     #[arg(long, value_name = "string")]
     pub format: Option<String>,
-    /// Put right what is not as it should be
+    /// Repair the problems found
     #[arg(long)]
     pub repair: bool,
 }

@@ -13,7 +13,7 @@ pub(crate) enum Command {
     Add(Add),
     /// Demote one or more nodes from manager in the swarm
     Demote(Names),
-    /// Get real time events of nodes and the tasks there
+    /// Get real time events from nodes and their tasks
     Events(Events),
     /// Display detailed information on one or more nodes
     Inspect(Inspect),
@@ -27,7 +27,7 @@ pub(crate) enum Command {
     /// Remove one or more nodes from the swarm
     #[command(visible_alias = "remove")]
     Rm(Remove),
-    /// Display a live stream of what the tasks on each node use
+    /// Display a live stream of task resource usage per node
     Top(Top),
     /// Update a node
     Update(Update),
@@ -37,19 +37,19 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] ssh://[USER@]HOST[:PORT]")]
 pub(crate) struct Add {
-    /// Address that the new node advertises (format: <ip|interface>[:port])
+    /// Advertised address of the new node (format: <ip|interface>[:port])
     #[arg(long, value_name = "string")]
     pub advertise_addr: Option<String>,
-    /// Install from the release in this directory, not this binary
+    /// Install the release in this directory instead of the running binary
     #[arg(long, value_name = "directory")]
     pub from: Option<std::path::PathBuf>,
     /// Role of the node
     #[arg(long, value_name = "string", default_value = "worker", value_parser = ["worker", "manager"])]
     pub role: String,
-    /// Option for ssh, as for its -o (e.g. "IdentityFile=~/.ssh/deploy")
+    /// Option to pass to ssh -o (e.g. "IdentityFile=~/.ssh/deploy")
     #[arg(short = 'o', long, value_name = "list")]
     pub ssh_option: Vec<String>,
-    /// The host; the user is root, or may use sudo without a password
+    /// The host to add; the user must be root or have passwordless sudo
     #[arg(value_name = "ssh://[USER@]HOST[:PORT]", value_parser = crate::parse::ssh::destination)]
     pub destination: crate::parse::ssh::Destination,
 }
@@ -58,10 +58,10 @@ pub(crate) struct Add {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] [self|NODE...]")]
 pub(crate) struct Events {
-    /// Which, and how they look.
+    /// Filter and format flags.
     #[command(flatten)]
     pub flags: EventFlags,
-    /// The nodes; all if none is given
+    /// The nodes (default: all)
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
 }
@@ -103,7 +103,7 @@ pub(crate) struct Inspect {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] [NODE...]")]
 pub(crate) struct Tasks {
-    /// What is shown of them, and how.
+    /// Filter and format flags.
     #[command(flatten)]
     pub shown: TaskListFlags,
     /// The nodes
@@ -127,10 +127,10 @@ pub(crate) struct Remove {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] [self|NODE...]")]
 pub(crate) struct Top {
-    /// How it looks.
+    /// Output flags.
     #[command(flatten)]
     pub flags: TopFlags,
-    /// The nodes; all if none is given
+    /// The nodes (default: all)
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Flags of `oci …`: runc's, so that whoever drives runc can drive skep.
+//! Flags of `oci …`. They match runc's, so that any caller of runc can use skep instead.
 
 use std::path::PathBuf;
 
@@ -6,10 +6,11 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::parse::options;
 
-/// The OCI runtime's command line: `skep oci …`, or all of it where the program is called `skep-oci` or `runc`.
+/// The OCI runtime's command line: `skep oci …`, or the whole command line if the binary is invoked as `skep-oci` or
+/// `runc`.
 #[derive(Debug, Parser)]
 #[command(
-    about = "Run containers from OCI bundles, as runc does",
+    about = "Run containers from OCI bundles (runc-compatible)",
     disable_version_flag = true,
     override_usage = "[OPTIONS] COMMAND"
 )]
@@ -17,35 +18,35 @@ pub(crate) struct Oci {
     /// Enable debug logging
     #[arg(long)]
     pub debug: bool,
-    /// Log to a file instead of the standard error
+    /// Log to a file instead of STDERR
     #[arg(long, value_name = "file")]
     pub log: Option<PathBuf>,
-    /// Set the format of the log: 'text', 'json'
+    /// Set the log format: 'text', 'json'
     #[arg(long, value_name = "string", default_value = "text", hide_possible_values = true)]
     pub log_format: LogFormat,
-    /// Directory of the containers' state (which should not survive a reboot)
+    /// Directory for container state (should be cleared on reboot, e.g. a tmpfs)
     #[arg(long, value_name = "directory", default_value = "/run/skep/oci")]
     pub root: PathBuf,
-    /// Have systemd manage the cgroups
+    /// Manage cgroups through systemd
     #[arg(long)]
     pub systemd_cgroup: bool,
-    /// Ignore missing rights on cgroups: only 'false' and 'auto' are supported
+    /// Ignore cgroup permission errors: only 'false' and 'auto' are supported
     #[arg(long, value_name = "string", default_value = "auto", value_parser = ["false", "auto"], hide_possible_values = true)]
     pub rootless: String,
     /// Print version information and quit
     #[arg(short, long)]
     pub version: bool,
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Option<Command>,
 }
 
-/// How the log is written.
+/// The log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For engines.
+    /// JSON, for container engines.
     Json,
 }
 
@@ -54,15 +55,15 @@ pub(crate) enum LogFormat {
 pub(crate) enum Command {
     /// Create a container from a bundle
     Create(Create),
-    /// Delete a container, and all that was made for it
+    /// Delete a container and its resources
     Delete(Delete),
-    /// Display what a container uses, and when its memory runs out
+    /// Display a container's resource usage and out-of-memory events
     Events(Events),
-    /// Execute another program in a container
+    /// Execute a new process in a container
     Exec(Box<Exec>),
-    /// Show what this runtime supports
+    /// Show the features this runtime supports
     Features,
-    /// Send a signal to a container's first process
+    /// Send a signal to a container's init process
     Kill(Kill),
     /// List containers
     List(List),
@@ -70,17 +71,17 @@ pub(crate) enum Command {
     Pause(Id),
     /// Display the processes of a container
     Ps(Ps),
-    /// Resume all processes of a container that were suspended
+    /// Resume all processes of a paused container
     Resume(Id),
     /// Create and run a container
     Run(Run),
     /// Create a new specification file
     Spec(Spec),
-    /// Execute the program of a container that was created
+    /// Start the process of a created container
     Start(Id),
     /// Output the state of a container
     State(Id),
-    /// Update what a container may use
+    /// Update a container's resource limits
     Update(Box<Update>),
 }
 
@@ -93,16 +94,16 @@ pub(crate) struct Id {
     pub id: String,
 }
 
-/// Where a process' terminal and its number go, and what it gets beside its standard streams.
+/// Flags for a process's console socket, PID file and extra file descriptors.
 #[derive(Debug, Args)]
 pub(crate) struct Handles {
-    /// Socket that receives the master of the process' pseudo-terminal
+    /// Unix socket that receives the master end of the process's pseudo-terminal
     #[arg(long, value_name = "file")]
     pub console_socket: Option<PathBuf>,
     /// Write the process ID to a file
     #[arg(long, value_name = "file")]
     pub pid_file: Option<PathBuf>,
-    /// Pass on this many file descriptors beside the standard streams and those of $LISTEN_FDS
+    /// Number of extra file descriptors to pass, in addition to stdio and $LISTEN_FDS
     #[arg(long, value_name = "uint", default_value_t = 0)]
     pub preserve_fds: u32,
 }
@@ -114,16 +115,16 @@ pub(crate) struct Create {
     /// Directory of the bundle (default: the working directory)
     #[arg(short, long, value_name = "directory")]
     pub bundle: Option<PathBuf>,
-    /// Terminal, number, descriptors.
+    /// Console socket, PID file and extra file descriptors.
     #[command(flatten)]
     pub handles: Handles,
-    /// Move the root file system to the top instead of using pivot_root, as in an initial ramdisk
+    /// Move the root filesystem to / instead of using pivot_root (for running from a ramdisk)
     #[arg(long)]
     pub no_pivot: bool,
     /// Share the caller's session keyring with the container
     #[arg(long)]
     pub no_new_keyring: bool,
-    /// The new container
+    /// ID of the new container
     #[arg(value_name = "CONTAINER")]
     pub id: String,
 }
@@ -132,16 +133,16 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] CONTAINER")]
 pub(crate) struct Run {
-    /// Return once the program runs
+    /// Detach once the process has started
     #[arg(short, long)]
     pub detach: bool,
     /// Do not delete the container after it exits
     #[arg(long)]
     pub keep: bool,
-    /// Do not adopt processes of the container that lose their parent
+    /// Do not act as a subreaper for orphaned container processes
     #[arg(long)]
     pub no_subreaper: bool,
-    /// How it is made.
+    /// Flags shared with `oci create`.
     #[command(flatten)]
     pub create: Create,
 }
@@ -150,7 +151,7 @@ pub(crate) struct Run {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] CONTAINER")]
 pub(crate) struct Delete {
-    /// Kill the container if it still runs
+    /// Kill the container if it is still running
     #[arg(short, long)]
     pub force: bool,
     /// The container
@@ -173,12 +174,12 @@ pub(crate) struct Kill {
     pub signal: String,
 }
 
-/// How a list is written.
+/// The output format of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Columns.
+    /// A table.
     Table,
-    /// One document.
+    /// A single JSON document.
     Json,
 }
 
@@ -219,10 +220,10 @@ pub(crate) struct Spec {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] CONTAINER")]
 pub(crate) struct Events {
-    /// Display what the container uses now, then exit
+    /// Display the container's resource usage once, then exit
     #[arg(long)]
     pub stats: bool,
-    /// Time between two looks
+    /// Interval between resource usage samples
     #[arg(long, value_name = "duration", default_value = "5s", value_parser = skep_common::duration::parse_positive_nanoseconds)]
     pub interval: i64,
     /// The container
@@ -234,13 +235,13 @@ pub(crate) struct Events {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] CONTAINER COMMAND [ARG...]\n  [OPTIONS] --process FILE CONTAINER")]
 pub(crate) struct Exec {
-    /// Terminal, number, descriptors.
+    /// Console socket, PID file and extra file descriptors.
     #[command(flatten)]
     pub handles: Handles,
-    /// File that describes the process
+    /// Path to a process.json file that describes the process
     #[arg(short, long, value_name = "file")]
     pub process: Option<PathBuf>,
-    /// Return once the program runs
+    /// Detach once the process has started
     #[arg(short, long)]
     pub detach: bool,
     /// Allocate a pseudo-TTY
@@ -267,22 +268,22 @@ pub(crate) struct Exec {
     /// Set the SELinux label of the process
     #[arg(long, value_name = "string")]
     pub process_label: Option<String>,
-    /// Forbid the process to gain privileges
+    /// Prevent the process from gaining new privileges
     #[arg(long)]
     pub no_new_privs: bool,
-    /// Run the program in a cgroup below the container's own (format: "[<controller>,...:]<path>")
+    /// Run the process in a sub-cgroup of the container (format: "[<controller>,...:]<path>")
     #[arg(long, value_name = "list")]
     pub cgroup: Vec<String>,
     /// Allow exec in a paused container
     #[arg(long)]
     pub ignore_paused: bool,
-    /// The container, and what to run
+    /// Container, command and arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true, value_name = "CONTAINER")]
     pub words: Vec<String>,
 }
 
 fn user(text: &str) -> Result<(u32, Option<u32>), String> {
-    let id = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is no user or group ID"));
+    let id = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is not a numeric user or group ID"));
     match text.split_once(':') {
         Some((uid, gid)) => Ok((id(uid)?, Some(id(gid)?))),
         None => Ok((id(text)?, None)),
@@ -293,31 +294,31 @@ fn user(text: &str) -> Result<(u32, Option<u32>), String> {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] CONTAINER")]
 pub(crate) struct Update {
-    /// File with the resources, as a bundle has them ('-' for standard input); other flags count more
+    /// JSON file of resource limits in OCI format ('-' for STDIN); other flags override it
     #[arg(short, long, value_name = "file")]
     pub resources: Option<PathBuf>,
     /// Block IO weight, between 10 and 1000
     #[arg(long, value_name = "uint16")]
     pub blkio_weight: Option<u16>,
-    /// Length of a CPU period (microseconds)
+    /// CPU CFS period (microseconds)
     #[arg(long, value_name = "uint")]
     pub cpu_period: Option<u64>,
-    /// CPU time in a period (microseconds)
+    /// CPU CFS quota per period (microseconds)
     #[arg(long, value_name = "int")]
     pub cpu_quota: Option<i64>,
-    /// CPU time that may be saved for when a period is not enough (microseconds)
+    /// Unused CPU quota that can accumulate for bursts (microseconds)
     #[arg(long, value_name = "uint")]
     pub cpu_burst: Option<u64>,
-    /// CPU time in a period for real-time scheduling (microseconds)
+    /// CPU real-time runtime per period (microseconds)
     #[arg(long, value_name = "int")]
     pub cpu_rt_runtime: Option<i64>,
-    /// Length of a CPU period for real-time scheduling (microseconds)
+    /// CPU real-time period (microseconds)
     #[arg(long, value_name = "uint")]
     pub cpu_rt_period: Option<u64>,
     /// CPU shares (relative weight)
     #[arg(long, value_name = "uint")]
     pub cpu_share: Option<u64>,
-    /// Run only where others leave the CPUs idle: 1, or 0 for as usual
+    /// Set to 1 to run only when the CPUs are otherwise idle, or 0 for normal scheduling
     #[arg(long, value_name = "int")]
     pub cpu_idle: Option<i64>,
     /// CPUs in which to allow execution (0-3, 0,1)
@@ -335,7 +336,7 @@ pub(crate) struct Update {
     /// Limit of memory plus swap: '-1' to enable unlimited swap
     #[arg(long, value_name = "bytes", value_parser = options::bytes_or_unlimited)]
     pub memory_swap: Option<i64>,
-    /// Limit of processes (set -1 for unlimited)
+    /// Maximum number of processes (set -1 for unlimited)
     #[arg(long, value_name = "int")]
     pub pids_limit: Option<i64>,
     /// The container

@@ -5,7 +5,7 @@ use clap::Args;
 use super::blob::Kind;
 use crate::parse::env;
 
-/// The kind.
+/// Marker type that selects secrets in the commands shared with configs.
 #[derive(Debug)]
 pub(crate) struct Secret;
 
@@ -32,7 +32,7 @@ pub(crate) struct Create {
     /// The secret's name
     #[arg(value_name = "SECRET")]
     pub name: String,
-    /// What it holds
+    /// File with the secret's value, or "-" to read from STDIN
     #[arg(value_name = "file|-")]
     pub file: Option<String>,
 }

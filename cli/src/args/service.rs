@@ -17,7 +17,7 @@ use crate::parse::{blob, env, mount, options, placement, port};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Take back an update that is not through
+    /// Cancel and roll back an unfinished update
     Abort(Rollback),
     /// Attach local standard input, output, and error streams to a running task
     Attach(Attach),
@@ -25,7 +25,7 @@ pub(crate) enum Command {
     Cp(Copy),
     /// Create a new service
     Create(Box<Create>),
-    /// Get real time events of services, their tasks and the nodes of those
+    /// Get real time events from services, their tasks and the nodes running them
     Events(Events),
     /// Execute a command in a running task
     Exec(Exec),
@@ -40,9 +40,9 @@ pub(crate) enum Command {
     Ps(Tasks),
     /// Forward local ports to a running task
     PortForward(PortForward),
-    /// Let an update go on after its canary
+    /// Continue an update that is waiting after its canary tasks
     Promote(Rollback),
-    /// Move the tasks of a service to where new ones would go
+    /// Redistribute a service's tasks across the nodes
     Rebalance(Rebalance),
     /// Remove one or more services
     #[command(visible_alias = "remove")]
@@ -51,7 +51,7 @@ pub(crate) enum Command {
     Rollback(Rollback),
     /// Scale one or multiple replicated services
     Scale(Scale),
-    /// Display a live stream of what the tasks of each service use
+    /// Display a live stream of task resource usage per service
     Top(Top),
     /// Update a service
     Update(Box<Update>),
@@ -61,17 +61,17 @@ pub(crate) enum Command {
 pub(crate) type Ports = std::vec::Vec<PortConfig>;
 /// Bytes of `--memory-swap`; `None` for an empty one (clap would take an `Option` for a flag without a value).
 pub(crate) type Swap = Option<i64>;
-/// Words of one command line.
+/// The arguments of one command line.
 pub(crate) type Words = std::vec::Vec<String>;
 
 /// `service events`
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] [SERVICE...]")]
 pub(crate) struct Events {
-    /// Which, and how they look.
+    /// Filter and format flags.
     #[command(flatten)]
     pub flags: EventFlags,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -80,10 +80,10 @@ pub(crate) struct Events {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] [SERVICE...]")]
 pub(crate) struct Top {
-    /// How it looks.
+    /// Output flags.
     #[command(flatten)]
     pub flags: TopFlags,
-    /// The services; all if none is given
+    /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
 }
@@ -92,7 +92,7 @@ pub(crate) struct Top {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] IMAGE [COMMAND] [ARG...]")]
 pub(crate) struct Create {
-    /// Flags that `service update` has as they are.
+    /// Flags shared with `service update`.
     #[command(flatten)]
     pub common: Common,
     /// Specify configurations to expose to the service
@@ -104,7 +104,7 @@ pub(crate) struct Create {
     /// Container labels
     #[arg(long, value_name = "list", value_parser = env::label)]
     pub container_label: Vec<String>,
-    /// Add a device of its node to each container, by its path or by its name there (vendor.com/class=name)
+    /// Add a host device to each container, by path or CDI name (vendor.com/class=name)
     #[arg(long, value_name = "list")]
     pub device: Vec<String>,
     /// Set custom DNS servers
@@ -172,7 +172,7 @@ pub(crate) struct Create {
 /// The flags that `service create` and `service update` share.
 #[derive(Debug, Args)]
 pub(crate) struct Common {
-    /// Start tasks only once another service is there (SERVICE=started, SERVICE=healthy, SERVICE=completed)
+    /// Start tasks only after another service reaches a state (SERVICE=started, SERVICE=healthy, SERVICE=completed)
     #[arg(long, value_name = "list", value_parser = placement::after)]
     pub after: Vec<Dependency>,
     /// `--autoscale-*`
@@ -190,10 +190,10 @@ pub(crate) struct Common {
     /// Exit immediately instead of waiting for the service to converge
     #[arg(short, long)]
     pub detach: bool,
-    /// How connections are spread over the tasks ("round-robin", "least-connections" where nodes have IPVS, or "source")
+    /// Load balancing method ("round-robin", "least-connections" on nodes with IPVS, or "source")
     #[arg(long, value_name = "string")]
     pub endpoint_balance: Option<String>,
-    /// Time for which a connection without traffic keeps its task (ns|us|ms|s|m|h)
+    /// How long an idle connection stays routed to the same task (ns|us|ms|s|m|h)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub endpoint_idle_timeout: Option<i64>,
     /// Endpoint mode (vip or dnsrr)
@@ -205,7 +205,7 @@ pub(crate) struct Common {
     /// `--health-*`
     #[command(flatten)]
     pub health: HealthFlags,
-    /// Finished runs of a cron job to keep beside the last (default equal to --task-history-limit)
+    /// Number of finished cron job runs to keep in addition to the latest (default equal to --task-history-limit)
     #[arg(long, value_name = "uint")]
     pub history: Option<u64>,
     /// Container hostname
@@ -235,10 +235,10 @@ pub(crate) struct Common {
     /// Number of job tasks to run concurrently (default equal to --replicas)
     #[arg(long, value_name = "uint")]
     pub max_concurrent: Option<u64>,
-    /// Swap beside the memory, for services with a limit of memory (-1 for unlimited)
+    /// Swap allowed in addition to the memory limit; requires a memory limit (-1 for unlimited)
     #[arg(long, value_name = "bytes", value_parser = options::swap)]
     pub memory_swap: Option<Swap>,
-    /// Tune memory swappiness (0 to 100, -1 for that of the node)
+    /// Tune memory swappiness (0 to 100, -1 for the node's default)
     #[arg(long, value_name = "int")]
     pub memory_swappiness: Option<i64>,
     /// Do not query the registry to resolve image digest and supported platforms
@@ -247,7 +247,7 @@ pub(crate) struct Common {
     /// Tune host's OOM preferences (-1000 to 1000)
     #[arg(long, value_name = "int")]
     pub oom_score_adj: Option<i64>,
-    /// What happens to a run of a cron job when the next is due ("allow", "forbid", "replace") (default "allow")
+    /// Policy when a cron job is due while its previous run is active ("allow", "forbid", "replace") (default "allow")
     #[arg(long, value_name = "string")]
     pub overlap: Option<String>,
     /// PID namespace of the containers ("host")
@@ -262,7 +262,7 @@ pub(crate) struct Common {
     /// Mount the container's root filesystem as read only
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub read_only: Option<bool>,
-    /// Move tasks from time to time to where new ones would go
+    /// Periodically redistribute tasks across the nodes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub rebalance: Option<bool>,
     /// Maximum number of tasks that --rebalance moves simultaneously (default 1)
@@ -280,13 +280,13 @@ pub(crate) struct Common {
     /// Reserve Memory
     #[arg(long, value_name = "bytes", value_parser = human::parse_binary_size)]
     pub reserve_memory: Option<i64>,
-    /// Restart when condition is met ("none", "on-failure", "any") (default "any", of cron jobs "none")
+    /// Restart when condition is met ("none", "on-failure", "any") (default "any"; "none" for cron jobs)
     #[arg(long, value_name = "string")]
     pub restart_condition: Option<String>,
     /// Delay between restart attempts (ns|us|ms|s|m|h) (default 5s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub restart_delay: Option<i64>,
-    /// Limit of that delay, which doubles with every failure in a row (ns|us|ms|s|m|h) (default 1m0s)
+    /// Maximum restart delay; the delay doubles after each consecutive failure (ns|us|ms|s|m|h) (default 1m0s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub restart_max_delay: Option<i64>,
     /// Maximum number of restarts before giving up
@@ -298,16 +298,17 @@ pub(crate) struct Common {
     /// `--rollback-*`
     #[command(flatten)]
     pub rollback: RollbackFlags,
-    /// When to run a cron job: minute, hour, day of month, month and day of week, such as "0 3 * * *"
+    /// Cron schedule: minute, hour, day of month, month and day of week (e.g. "0 3 * * *")
     #[arg(long, value_name = "string")]
     pub schedule: Option<String>,
     /// Size of /dev/shm
     #[arg(long, value_name = "bytes", value_parser = human::parse_binary_size)]
     pub shm_size: Option<i64>,
-    /// Never run two tasks in one place: a node that loses the managers stops its own after 15s, and others start later
+    /// Never run two copies of a replica, even during a network partition: a node cut off from the managers stops its
+    /// tasks after 15s, before replacements start
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub single: Option<bool>,
-    /// Time that a task which is to stop has for the connections that it has (ns|us|ms|s|m|h) (default 5s)
+    /// Time to let open connections finish before stopping a task (ns|us|ms|s|m|h) (default 5s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub stop_drain: Option<i64>,
     /// Time to wait before force killing a container (ns|us|ms|s|m|h) (default 10s)
@@ -331,10 +332,10 @@ pub(crate) struct Common {
     /// Username or UID (format: <name|uid>[:<group|gid>])
     #[arg(short, long, value_name = "string")]
     pub user: Option<String>,
-    /// User namespace of the containers ("host", "auto" for ids of their own, "auto:size=NUMBER")
+    /// User namespace of the containers ("host", "auto" for a private ID range, "auto:size=NUMBER")
     #[arg(long, value_name = "string")]
     pub userns: Option<String>,
-    /// Keep each task on the node where its named volumes are
+    /// Keep each task on the node that holds its named volumes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub volume_affinity: Option<bool>,
     /// Send registry authentication details to swarm agents
@@ -348,16 +349,16 @@ pub(crate) struct Common {
 /// `--autoscale-*`
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AutoscaleFlags {
-    /// Fewest tasks that a service has when it follows its load (default 1)
+    /// Minimum number of replicas when autoscaling (default 1)
     #[arg(long, value_name = "uint")]
     pub autoscale_min: Option<u64>,
-    /// Most tasks that a service has when it follows its load (0: it does not)
+    /// Maximum number of replicas when autoscaling (0 disables autoscaling)
     #[arg(long, value_name = "uint")]
     pub autoscale_max: Option<u64>,
-    /// Load to keep, in percent of the CPUs that a task may use: its limit, else its reservation, else one
+    /// Target CPU usage for autoscaling, in percent of a task's limit (if unset, of its reservation or one CPU)
     #[arg(long, value_name = "percent")]
     pub autoscale_cpu: Option<u32>,
-    /// Load to keep, in percent of the memory that a task may use: its limit, else its reservation
+    /// Target memory usage for autoscaling, in percent of a task's limit (if unset, of its reservation)
     #[arg(long, value_name = "percent")]
     pub autoscale_memory: Option<u32>,
 }
@@ -365,10 +366,10 @@ pub(crate) struct AutoscaleFlags {
 /// `--update-*`
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct UpdateFlags {
-    /// Tasks that may be missing at a time while nodes are drained (default 1)
+    /// Maximum number of tasks unavailable at once while nodes are drained (default 1)
     #[arg(long, value_name = "uint")]
     pub max_unavailable: Option<u64>,
-    /// Tasks after which an update waits for "service promote" or "service abort" (default 0, none)
+    /// Number of tasks to update before waiting for "service promote" or "service abort" (default 0 = no canary)
     #[arg(long, value_name = "uint")]
     pub update_canary: Option<u64>,
     /// Delay between updates (ns|us|ms|s|m|h) (default 0s)
@@ -389,7 +390,7 @@ pub(crate) struct UpdateFlags {
     /// Maximum number of tasks updated simultaneously (0 to update all at once) (default 1)
     #[arg(long, value_name = "uint")]
     pub update_parallelism: Option<u64>,
-    /// Time after which a new task that gets no further has failed (ns|us|ms|s|m|h) (default 0s, never)
+    /// Time after which a new task that makes no progress counts as failed (ns|us|ms|s|m|h) (default 0s = no deadline)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub update_progress_deadline: Option<i64>,
 }
@@ -415,7 +416,8 @@ pub(crate) struct RollbackFlags {
     /// Maximum number of tasks rolled back simultaneously (0 to roll back all at once) (default 1)
     #[arg(long, value_name = "uint")]
     pub rollback_parallelism: Option<u64>,
-    /// Time after which a task that gets no further has failed (ns|us|ms|s|m|h) (default 0s, never)
+    /// Time after which a rollback task that makes no progress counts as failed (ns|us|ms|s|m|h) (default 0s = no
+    /// deadline)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub rollback_progress_deadline: Option<i64>,
 }
@@ -433,7 +435,7 @@ pub(crate) struct List {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] SERVICE [SERVICE...]")]
 pub(crate) struct Tasks {
-    /// What is shown of them, and how.
+    /// Filter and format flags.
     #[command(flatten)]
     pub shown: TaskListFlags,
     /// The services
@@ -496,7 +498,7 @@ pub(crate) struct Logs {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] SERVICE[.SLOT] COMMAND [ARG...]")]
 pub(crate) struct Exec {
-    /// As of `exec`.
+    /// Flags shared with `exec`.
     #[command(flatten)]
     pub flags: ExecFlags,
     /// Service or task, command and arguments
@@ -508,7 +510,7 @@ pub(crate) struct Exec {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] SERVICE[.SLOT]")]
 pub(crate) struct Attach {
-    /// As of `attach`.
+    /// Flags shared with `attach`.
     #[command(flatten)]
     pub flags: AttachFlags,
     /// The service or task
@@ -522,13 +524,13 @@ pub(crate) struct Attach {
     override_usage = "[OPTIONS] SERVICE[.SLOT]:SRC_PATH DEST_PATH|-\n       skep service cp [OPTIONS] SRC_PATH|- SERVICE[.SLOT]:DEST_PATH"
 )]
 pub(crate) struct Copy {
-    /// As of `cp`.
+    /// Flags shared with `cp`.
     #[command(flatten)]
     pub flags: CopyFlags,
-    /// From where
+    /// Source path
     #[arg(value_name = "SRC_PATH")]
     pub source: String,
-    /// Where to
+    /// Destination path
     #[arg(value_name = "DEST_PATH")]
     pub destination: String,
 }
@@ -540,7 +542,7 @@ pub(crate) struct PortForward {
     /// The service or task
     #[arg(value_name = "SERVICE")]
     pub task: String,
-    /// Where to listen (127.0.0.1 unless said otherwise), and the task's port
+    /// Local address (default 127.0.0.1) and port to listen on, and the task port to forward to
     #[arg(required = true, value_name = "PORT", value_parser = port::forward)]
     pub ports: Vec<port::Forward>,
 }
@@ -552,7 +554,7 @@ pub(crate) struct Scale {
     /// Exit immediately instead of waiting for the service to converge
     #[arg(short, long)]
     pub detach: bool,
-    /// The services and how many tasks they are to have
+    /// The services and their desired replica counts
     #[arg(required = true, value_name = "SERVICE=REPLICAS")]
     pub services: Vec<String>,
 }
@@ -579,7 +581,7 @@ pub(crate) struct Rebalance {
     /// Exit immediately instead of waiting until the tasks have moved
     #[arg(short, long)]
     pub detach: bool,
-    /// Maximum number of tasks moved simultaneously; each runs in its new place before it is stopped in the old one
+    /// Maximum number of tasks moved simultaneously; each starts on its new node before it stops on the old one
     #[arg(long, value_name = "uint", default_value_t = 1)]
     pub parallelism: u64,
     /// The service

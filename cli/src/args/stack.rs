@@ -29,13 +29,13 @@ pub(crate) enum Command {
     Services(Services),
 }
 
-/// Where a stack is described.
+/// Flags that select a stack's Compose files, env files and profiles.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FileFlags {
     /// Path to a Compose file, or "-" to read from stdin
     #[arg(short, long, value_name = "stringSlice", value_delimiter = ',')]
     pub compose_file: Vec<String>,
-    /// Specify a file of variables in place of ".env"
+    /// Read variables from this file instead of ".env"
     #[arg(long, value_name = "string")]
     pub env_file: Vec<String>,
     /// Specify a profile to enable
@@ -43,10 +43,10 @@ pub(crate) struct FileFlags {
     pub profile: Vec<String>,
 }
 
-/// What `deploy` and `plan` have to agree on.
+/// Flags shared by `stack deploy` and `stack plan`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeployFlags {
-    /// Where it is described.
+    /// The stack's input files.
     #[command(flatten)]
     pub files: FileFlags,
     /// Prune services that are no longer referenced
@@ -61,7 +61,7 @@ pub(crate) struct DeployFlags {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Config {
-    /// Where it is described.
+    /// The stack's input files.
     #[command(flatten)]
     pub files: FileFlags,
     /// Skip interpolation and output only merged config
@@ -73,13 +73,13 @@ pub(crate) struct Config {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] STACK")]
 pub(crate) struct Deploy {
-    /// What is deployed.
+    /// Flags shared with `stack plan`.
     #[command(flatten)]
     pub deploy: DeployFlags,
-    /// Deploy what a file of `stack plan --out` says, if nothing has changed since
+    /// Apply a plan saved by `stack plan --out`, if nothing has changed since
     #[arg(long, value_name = "file")]
     pub apply: Option<PathBuf>,
-    /// Deploy only what `stack plan` has shown with this index
+    /// Deploy only if the plan still matches this index from `stack plan`
     #[arg(long, value_name = "string")]
     pub check_index: Option<String>,
     /// Exit immediately instead of waiting for the stack services to converge
@@ -89,10 +89,10 @@ pub(crate) struct Deploy {
     /// Wait for the services to converge, and exit with 1 if an update is rolled back
     #[arg(long)]
     pub fail_on_rollback: bool,
-    /// Format output of --plan ("pretty", "json")
+    /// Output format for --plan ("pretty", "json")
     #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
     pub format: String,
-    /// Show what would change, and do nothing
+    /// Show what would change without deploying
     #[arg(long)]
     pub plan: bool,
     /// Suppress progress output
@@ -110,13 +110,13 @@ pub(crate) struct Deploy {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] STACK")]
 pub(crate) struct Plan {
-    /// What would be deployed.
+    /// Flags shared with `stack deploy`.
     #[command(flatten)]
     pub deploy: DeployFlags,
     /// Format output ("pretty", "json")
     #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
     pub format: String,
-    /// Write the plan to a file, for `stack deploy --apply`; it holds what secrets do
+    /// Save the plan to a file for `stack deploy --apply`; the file contains secret values
     #[arg(long, value_name = "file")]
     pub out: Option<PathBuf>,
     /// The stack
@@ -137,7 +137,7 @@ pub(crate) struct List {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] STACK")]
 pub(crate) struct Tasks {
-    /// What is shown of them, and how.
+    /// Filter and format flags.
     #[command(flatten)]
     pub shown: TaskListFlags,
     /// The stack

@@ -26,9 +26,9 @@ pub(crate) enum Command {
     JoinToken(JoinToken),
     /// Leave the swarm
     Leave(Leave),
-    /// Go on with this manager alone after most of the others were lost
+    /// Recover from loss of quorum by making this node the only manager
     Recover(Recover),
-    /// Save the state of the swarm, and restore it
+    /// Back up and restore the swarm's state
     #[command(subcommand, override_usage = "COMMAND")]
     Snapshot(Snapshot),
     /// Unlock swarm
@@ -45,7 +45,7 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] --from DIRECTORY")]
 pub(crate) struct Upgrade {
-    /// Verify the release and show the plan; change nothing
+    /// Verify the release and show the plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
     /// Directory with the release's tarballs and SHA256SUMS
@@ -54,7 +54,7 @@ pub(crate) struct Upgrade {
     /// Number of workers upgraded at a time; managers are upgraded one by one
     #[arg(long, value_name = "uint", default_value = "1")]
     pub parallelism: std::num::NonZeroUsize,
-    /// Time a node may take to receive the binary, and to be Ready again (ns|us|ms|s|m|h)
+    /// Time allowed for a node to receive the binary and become Ready again (ns|us|ms|s|m|h)
     #[arg(long, value_name = "duration", default_value = "5m", value_parser = duration::parse_positive_nanoseconds)]
     pub timeout: i64,
 }
@@ -86,7 +86,7 @@ pub(crate) struct Ca {
     pub rotate: bool,
 }
 
-/// What holds for the whole swarm; `swarm init` and `swarm update` have these flags.
+/// Swarm-wide settings, shared by `swarm init` and `swarm update`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Settings {
     /// Validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
@@ -107,13 +107,13 @@ pub(crate) struct Settings {
     /// Task history retention limit (default 5)
     #[arg(long, value_name = "int")]
     pub task_history_limit: Option<i64>,
-    /// Logging driver for new tasks of services that name none (empty: that of their nodes)
+    /// Default logging driver for new tasks of services that do not set one (empty: the node's default)
     #[arg(long, value_name = "string")]
     pub log_driver: Option<String>,
-    /// Logging driver options for them
+    /// Options for the default logging driver
     #[arg(long, value_name = "list", value_parser = env::pair)]
     pub log_opt: Vec<String>,
-    /// Spread tasks over the nodes, or pack those with reservations onto few ("spread", "binpack")
+    /// Spread tasks across nodes, or pack tasks with reservations onto as few nodes as possible ("spread", "binpack")
     #[arg(long, value_name = "string")]
     pub placement_strategy: Option<String>,
 }
@@ -149,10 +149,10 @@ pub(crate) struct Init {
     /// Listen address (format: <ip|interface>[:port])
     #[arg(long, value_name = "node-addr", default_value = "0.0.0.0:2377")]
     pub listen_addr: String,
-    /// What holds for the whole swarm.
+    /// Swarm-wide settings.
     #[command(flatten)]
     pub settings: Settings,
-    /// What this machine says of itself.
+    /// What this node advertises to the swarm.
     #[command(flatten)]
     pub advertised: AdvertisedFlags,
 }
@@ -176,10 +176,10 @@ pub(crate) struct Join {
     /// Token for entry into the swarm
     #[arg(long, value_name = "string")]
     pub token: Option<String>,
-    /// What this machine says of itself.
+    /// What this node advertises to the swarm.
     #[command(flatten)]
     pub advertised: AdvertisedFlags,
-    /// A manager
+    /// Address of a manager
     #[arg(value_name = "HOST:PORT")]
     pub remote: String,
 }
@@ -192,10 +192,10 @@ pub(crate) struct Join {
     subcommand_negates_reqs = true
 )]
 pub(crate) struct JoinToken {
-    /// What to do with the tokens that have limits.
+    /// Subcommands for tokens with an expiry or a use limit.
     #[command(subcommand)]
     pub command: Option<TokenCommand>,
-    /// Make a further token that is good for this time only (ns|us|ms|s|m|h)
+    /// Create an additional token that expires after this duration (ns|us|ms|s|m|h)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub expires: Option<i64>,
     /// Only display token
@@ -204,7 +204,7 @@ pub(crate) struct JoinToken {
     /// Rotate join token
     #[arg(long)]
     pub rotate: bool,
-    /// Make a further token that lets in so many nodes only
+    /// Create an additional token that admits at most this many nodes
     #[arg(long, value_name = "uint")]
     pub uses: Option<u32>,
     /// worker or manager
@@ -216,10 +216,10 @@ pub(crate) struct JoinToken {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum TokenCommand {
-    /// List the join tokens that have limits
+    /// List join tokens that have an expiry or a use limit
     #[command(visible_alias = "list")]
     Ls(ListTokens),
-    /// Remove one or more of them
+    /// Remove one or more join tokens that have an expiry or a use limit
     #[command(visible_alias = "remove")]
     Rm(RemoveTokens),
 }
@@ -240,7 +240,7 @@ pub(crate) struct ListTokens {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] TOKEN [TOKEN...]")]
 pub(crate) struct RemoveTokens {
-    /// Ids of tokens, or their beginnings
+    /// Token IDs or ID prefixes
     #[arg(value_name = "TOKEN", required = true)]
     pub ids: Vec<String>,
 }
@@ -258,19 +258,19 @@ pub(crate) struct Leave {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Recover {
-    /// Advertised address, if it is another now (format: <ip|interface>[:port])
+    /// New advertised address, if it has changed (format: <ip|interface>[:port])
     #[arg(long, value_name = "string")]
     pub advertise_addr: Option<String>,
-    /// Address or interface to use for data path traffic, if it is another now (format: <ip|interface>)
+    /// New address or interface for data path traffic, if it has changed (format: <ip|interface>)
     #[arg(long, value_name = "string")]
     pub data_path_addr: Option<String>,
-    /// Only tell what is left of the managers, and what would be done
+    /// Show the state of the managers and the recovery plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask, nor refuse where enough managers answer
+    /// Do not prompt for confirmation, and recover even if a quorum of managers is reachable
     #[arg(short, long)]
     pub force: bool,
-    /// Listen address, if it is another now (format: <ip|interface>[:port])
+    /// New listen address, if it has changed (format: <ip|interface>[:port])
     #[arg(long, value_name = "node-addr")]
     pub listen_addr: Option<String>,
 }
@@ -279,11 +279,11 @@ pub(crate) struct Recover {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Snapshot {
-    /// Display what a saved state holds
+    /// Display the contents of a snapshot
     Inspect(SnapshotInspect),
-    /// Make a new swarm with a saved state
+    /// Create a new swarm from a snapshot
     Restore(SnapshotRestore),
-    /// Save the state of the swarm to a file
+    /// Save a snapshot of the swarm's state to a file
     Save(SnapshotSave),
 }
 
@@ -291,10 +291,10 @@ pub(crate) enum Snapshot {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] FILE")]
 pub(crate) struct SnapshotInspect {
-    /// File with the key, to try whether it opens the state
+    /// Key file; checks that the key decrypts the snapshot
     #[arg(long, value_name = "file")]
     pub key: Option<PathBuf>,
-    /// The saved state
+    /// The snapshot file
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }
@@ -309,16 +309,16 @@ pub(crate) struct SnapshotRestore {
     /// Address or interface to use for data path traffic (format: <ip|interface>)
     #[arg(long, value_name = "string")]
     pub data_path_addr: Option<String>,
-    /// Leave the swarm that this node is in, its state included
+    /// Leave this node's current swarm first, discarding its local state
     #[arg(short, long)]
     pub force: bool,
-    /// File with the key (default: FILE.key)
+    /// Key file that decrypts the snapshot (default: FILE.key)
     #[arg(long, value_name = "file")]
     pub key: Option<PathBuf>,
     /// Listen address (format: <ip|interface>[:port])
     #[arg(long, value_name = "node-addr", default_value = "0.0.0.0:2377")]
     pub listen_addr: String,
-    /// The saved state
+    /// The snapshot file
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }
@@ -327,10 +327,10 @@ pub(crate) struct SnapshotRestore {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] FILE")]
 pub(crate) struct SnapshotSave {
-    /// File to write the key to (default: FILE.key)
+    /// File to write the encryption key to (default: FILE.key)
     #[arg(long, value_name = "file")]
     pub key: Option<PathBuf>,
-    /// Where to save the state
+    /// File to write the snapshot to
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }
@@ -359,7 +359,7 @@ pub(crate) struct Update {
     /// Change manager autolocking setting (true|false)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub autolock: Option<bool>,
-    /// What holds for the whole swarm.
+    /// Swarm-wide settings.
     #[command(flatten)]
     pub settings: Settings,
 }

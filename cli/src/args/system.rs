@@ -13,14 +13,14 @@ use crate::parse::{listen, options};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Say what is wrong with the firewall and the limits of this machine
+    /// Check this host's firewall and system limits for problems
     Check(Check),
     /// Show disk usage
     Df(Df),
     /// Connect the standard streams to the Engine API (for docker -H ssh://HOST)
     #[command(override_usage = "[OPTIONS]")]
     DialStdio,
-    /// Get real time events from this machine and its swarm
+    /// Get real time events from this host and its swarm
     Events(Events),
     /// Stop all containers until the next boot (for init systems)
     #[command(override_usage = "[OPTIONS]")]
@@ -39,7 +39,7 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Install {
-    /// Only write the files, below this directory; leave the running host alone
+    /// Only write the files under this directory, without changing the running system
     #[arg(long, value_name = "directory")]
     pub destdir: Option<std::path::PathBuf>,
     /// Also provide the docker command and /var/run/docker.sock
@@ -51,7 +51,7 @@ pub(crate) struct Install {
     /// Do not start or restart any service
     #[arg(long)]
     pub no_start: bool,
-    /// Where to install (default: where this binary is installed, or /usr/local)
+    /// Installation prefix (default: the prefix this binary is installed in, or /usr/local)
     #[arg(long, value_name = "directory", value_parser = ["/usr/local", "/usr"])]
     pub prefix: Option<String>,
 }
@@ -120,10 +120,10 @@ pub(crate) struct Info {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Events {
-    /// Which, and how they look.
+    /// Filter and format flags.
     #[command(flatten)]
     pub flags: EventFlags,
-    /// Show all that happens in the swarm, tasks and their errors included, and nothing of this machine alone
+    /// Show all swarm events, including tasks and their errors, instead of this host's events
     #[arg(long)]
     pub swarm: bool,
 }
@@ -160,25 +160,25 @@ pub(crate) struct Inspect {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Agent {
-    /// Serve docker's Engine API, too, in a process beside this one
+    /// Also serve the Docker Engine API, in a separate process
     #[arg(long)]
     pub api: bool,
-    /// Group of the API's unix socket (default: docker, where there is one)
+    /// Group of the API's Unix socket (default: docker, if that group exists)
     #[arg(long, value_name = "string")]
     pub api_group: Option<String>,
-    /// Mode of the API's unix socket (default: 0660)
+    /// File mode of the API's Unix socket (default: 0660)
     #[arg(long, value_name = "string", value_parser = listen::mode)]
     pub api_mode: Option<u32>,
-    /// Log to this file instead of the standard error
+    /// Log to this file instead of STDERR
     #[arg(long, value_name = "file")]
     pub log_file: Option<std::path::PathBuf>,
-    /// End if no swarm is made or joined within 15 seconds
+    /// Exit if no swarm is created or joined within 15 seconds
     #[arg(long)]
     pub exit_when_idle: bool,
     /// Serve /metrics and /health over plain HTTP at ADDRESS:PORT or unix://PATH
     #[arg(long, value_name = "address", value_parser = listen::metrics)]
     pub metrics: Option<MetricsAddress>,
-    /// What this machine says of itself.
+    /// What this node advertises to the swarm.
     #[command(flatten)]
     pub advertised: AdvertisedFlags,
 }
@@ -187,34 +187,34 @@ pub(crate) struct Agent {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Api {
-    /// The agent that has started it, and with which it ends
+    /// PID of the parent agent; the API exits when the agent does
     #[arg(long, value_name = "pid", hide = true)]
     pub agent: Option<i32>,
-    /// Group of the unix sockets (default: docker, where there is one)
+    /// Group of the Unix sockets (default: docker, if that group exists)
     #[arg(long, value_name = "string")]
     pub group: Option<String>,
-    /// End after so long without a client (default: 1m for sockets that systemd has opened, else never)
+    /// Exit after this long without a client (default: 1m with systemd socket activation, otherwise never)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub idle: Option<i64>,
-    /// Let everybody who reaches a TCP port have this machine
+    /// Accept TCP clients without authentication; anyone who can reach the port gets root access
     #[arg(long)]
     pub insecure_tcp: bool,
-    /// Where to listen: unix://PATH or tcp://ADDRESS:PORT
+    /// Address to listen on: unix://PATH or tcp://ADDRESS:PORT
     #[arg(long, value_name = "list", value_parser = listen::address)]
     pub listen: Vec<listen::Address>,
-    /// Serve the listening socket on the standard input. Running containers rely on this flag after an upgrade
+    /// Serve on the listening socket passed as STDIN. Running containers rely on this flag after an upgrade
     #[arg(long, hide = true)]
     pub listen_stdin: bool,
-    /// Mode of the unix sockets
+    /// File mode of the Unix sockets
     #[arg(long, value_name = "string", default_value = "0660", value_parser = listen::mode)]
     pub mode: u32,
-    /// Let in over TCP whose certificate this authority has signed
+    /// Accept only TCP clients with a certificate signed by this CA
     #[arg(long, value_name = "file")]
     pub tlscacert: Option<std::path::PathBuf>,
-    /// Certificate that is shown over TCP
+    /// Path to the TLS server certificate
     #[arg(long, value_name = "file")]
     pub tlscert: Option<std::path::PathBuf>,
-    /// Key of that certificate
+    /// Path to the TLS private key
     #[arg(long, value_name = "file")]
     pub tlskey: Option<std::path::PathBuf>,
 }
@@ -223,19 +223,19 @@ pub(crate) struct Api {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Dashboard {
-    /// Let its pages change the swarm, and run programs in its containers
+    /// Allow dashboard users to change the swarm and run commands in its containers
     #[arg(long)]
     pub allow_changes: bool,
-    /// Group of the unix socket (default: docker, where there is one)
+    /// Group of the Unix socket (default: docker, if that group exists)
     #[arg(long, value_name = "string")]
     pub group: Option<String>,
-    /// Where to listen: tcp://ADDRESS:PORT or unix://PATH (default: dashboard.sock beside skep's live state)
+    /// Address to listen on: tcp://ADDRESS:PORT or unix://PATH (default: dashboard.sock in --run-root)
     #[arg(long, value_name = "address", value_parser = listen::address)]
     pub listen: Option<listen::Address>,
-    /// Certificate that is shown over TCP (default: one that no authority vouches for)
+    /// Path to the TLS server certificate (default: a self-signed certificate)
     #[arg(long, value_name = "file")]
     pub tlscert: Option<std::path::PathBuf>,
-    /// Key of that certificate
+    /// Path to the TLS private key
     #[arg(long, value_name = "file")]
     pub tlskey: Option<std::path::PathBuf>,
 }
@@ -244,10 +244,10 @@ pub(crate) struct Dashboard {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Ui {
-    /// Allow shells in containers, and changes after a confirmation
+    /// Allow opening shells in containers and making changes after confirmation
     #[arg(long)]
     pub allow_changes: bool,
-    /// Show this machine's containers, also on a manager of a swarm
+    /// Show this host's containers, even on a swarm manager
     #[arg(long)]
     pub local: bool,
 }
@@ -256,7 +256,7 @@ pub(crate) struct Ui {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] SHELL")]
 pub(crate) struct Completion {
-    /// Complete it under another name: that of an alias or a link
+    /// Command name to complete, e.g. that of an alias or symlink
     #[arg(long, value_name = "string", default_value = "skep", value_parser = options::program_name)]
     pub name: String,
     /// bash, elvish, fish, powershell or zsh
@@ -268,7 +268,7 @@ pub(crate) struct Completion {
 #[derive(Debug, Args)]
 #[command(override_usage = "DIRECTORY")]
 pub(crate) struct Man {
-    /// Where to write them
+    /// Directory to write the man pages to
     #[arg(value_name = "DIRECTORY")]
     pub directory: std::path::PathBuf,
 }

@@ -1,4 +1,5 @@
-//! What docker has and skep has not, on purpose or not yet: said by name, with what does the work instead.
+//! Error messages for the Docker commands and flags that skep does not support, by design or not yet. Each names an
+//! alternative.
 
 const ELSEWHERE: &str = "skep works only on the local host; for another one, run `ssh HOST skep …`";
 const CHECKPOINTS: &str = "skep has no checkpoints; use criu";

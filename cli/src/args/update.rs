@@ -14,10 +14,10 @@ use crate::parse::{blob, env, mount, options, placement, port};
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] SERVICE")]
 pub(crate) struct Update {
-    /// Flags that `service create` has as they are.
+    /// Flags shared with `service create`.
     #[command(flatten)]
     pub common: Common,
-    /// Wait no longer for another service
+    /// Remove a startup dependency on another service
     #[arg(long, value_name = "list")]
     pub after_rm: Vec<String>,
     /// Service command args
@@ -41,10 +41,10 @@ pub(crate) struct Update {
     /// Remove a container label by its key
     #[arg(long, value_name = "list")]
     pub container_label_rm: Vec<String>,
-    /// Add a device of its node to each container, by its path or by its name there (vendor.com/class=name)
+    /// Add a host device to each container, by path or CDI name (vendor.com/class=name)
     #[arg(long, value_name = "list")]
     pub device_add: Vec<String>,
-    /// Remove a device by its path in the container, or by its name
+    /// Remove a device by its path in the container or its CDI name
     #[arg(long, value_name = "list")]
     pub device_rm: Vec<String>,
     /// Add or update a custom DNS server
@@ -65,7 +65,7 @@ pub(crate) struct Update {
     /// Remove a DNS search domain
     #[arg(long, value_name = "list")]
     pub dns_search_rm: Vec<String>,
-    /// Show what would change, and do nothing
+    /// Show what would change without updating
     #[arg(long)]
     pub dry_run: bool,
     /// Wait for the service to converge, and exit with 1 if the update is rolled back
@@ -80,7 +80,7 @@ pub(crate) struct Update {
     /// Force update even if no changes require it
     #[arg(long)]
     pub force: bool,
-    /// Format output of --dry-run ("pretty", "json")
+    /// Output format for --dry-run ("pretty", "json")
     #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
     pub format: String,
     /// Add a Generic resource, as KIND=NUMBER
@@ -134,7 +134,7 @@ pub(crate) struct Update {
     /// Remove a published port by its target port
     #[arg(long, value_name = "port", value_parser = port::service)]
     pub publish_rm: Vec<Ports>,
-    /// Where the registry's credentials are from, without --with-registry-auth ("spec", "previous-spec")
+    /// Source of registry credentials when --with-registry-auth is not set ("spec", "previous-spec")
     #[arg(long, value_name = "string", value_parser = ["spec", "previous-spec"], default_value = "spec")]
     pub registry_auth_from: String,
     /// Rollback to previous specification

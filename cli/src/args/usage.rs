@@ -1,7 +1,7 @@
-//! Reading the command line, and what is said about a wrong one: docker's words, docker's exit codes.
+//! Parses the command line and reports usage errors with Docker's messages and exit codes.
 //!
-//! clap knows the tree; here it is bent to pflag's habits (`--flag=false`, a flag given twice, values that begin with
-//! a hyphen), and its errors are reworded.
+//! clap defines the command tree. This module adapts it to pflag's conventions (`--flag=false`, repeated flags, values
+//! that start with a hyphen) and rewords its errors.
 
 use std::ffi::OsString;
 
@@ -18,9 +18,9 @@ use super::{Cli, Frequent, unsupported};
 /// What to print instead of running a command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
-    /// What to say.
+    /// The text to print.
     pub message: String,
-    /// Say it on the standard output: it was asked for (`--help`).
+    /// Whether the user requested the text (`--help`), in which case it goes to stdout.
     pub asked_for: bool,
     /// The exit code.
     pub code: i32,
@@ -42,8 +42,8 @@ fn parse_whole(words: &[OsString]) -> Result<Cli, Refusal> {
     Cli::from_arg_matches(&matches).map_err(|error| refusal(&command, words, &error))
 }
 
-/// Reads a command line with no more of the tree than it names: the whole one takes longer than many a command. `None` where
-/// only that can tell what is wrong, or what to print.
+/// Fast path: parses with only the named subcommands built, as building the whole tree takes longer than many commands.
+/// Returns `None` if the whole tree is needed to report an error or print help.
 fn parse_along(tree: Command, words: &[OsString]) -> Option<Cli> {
     let (_, path) = innermost(&tree, words);
     let names: Vec<&str> = path.split(' ').skip(1).collect();
@@ -57,17 +57,18 @@ fn parse_along(tree: Command, words: &[OsString]) -> Option<Cli> {
     is_read.then(|| Cli::from_arg_matches(&matches).ok())?
 }
 
-/// The tree for who goes down word by word with [`below`]: of its commands there is no more than their names yet.
+/// The root command, for callers that descend one argument at a time with [`below`]. Its subcommands have only their
+/// names so far.
 pub(crate) fn root() -> Command {
     habits(<Cli>::command())
 }
 
-/// The command below another one that a word names, with its flags.
+/// The subcommand of `command` named `word`, with its flags.
 pub(crate) fn below(command: &Command, word: &str) -> Option<Command> {
     Some(habits(named(command, word)?.clone().disable_help_subcommand(true)))
 }
 
-/// What is below `names`, with pflag's habits. Others are left as names.
+/// Builds the subcommands on the path `names`, with pflag's conventions. The others keep only their names.
 fn along(command: Command, names: &[&str]) -> Command {
     let command = habits(command);
     let Some((name, rest)) = names.split_first() else { return command };
@@ -77,7 +78,7 @@ fn along(command: Command, names: &[&str]) -> Command {
     })
 }
 
-/// Reads the command line of the OCI runtime, which goes by `name`.
+/// Parses the command line of the OCI runtime, invoked as `name`.
 pub(crate) fn parse_oci(name: &'static str, words: &[OsString]) -> Result<Oci, Refusal> {
     let command = oci_command(name);
     let refused = |error: clap::Error| {
@@ -88,12 +89,12 @@ pub(crate) fn parse_oci(name: &'static str, words: &[OsString]) -> Result<Oci, R
     Oci::from_arg_matches(&matches).map_err(refused)
 }
 
-/// The OCI runtime's tree, with pflag's habits.
+/// The OCI runtime's command tree, with pflag's conventions.
 pub(crate) fn oci_command(name: &'static str) -> Command {
     bend(Oci::command().name(name), name)
 }
 
-/// Whether `service update --rollback` comes with other changes, which it would leave out.
+/// Whether `service update --rollback` is combined with other changes, which it would ignore.
 fn is_mixed_rollback(matches: &ArgMatches) -> bool {
     let service = matches.subcommand_matches("service");
     let Some(update) = service.and_then(|service| service.subcommand_matches("update")) else { return false };
@@ -105,7 +106,7 @@ fn is_mixed_rollback(matches: &ArgMatches) -> bool {
     update.get_flag("roll_back") && flags.get_arguments().any(|flag| is_given(flag) && !may_be_given(flag))
 }
 
-/// The tree, with pflag's habits.
+/// The whole command tree, with pflag's conventions.
 pub(crate) fn command() -> Command {
     bend(<Cli>::command(), "skep")
 }
@@ -125,7 +126,8 @@ fn habits(command: Command) -> Command {
     let help = Arg::new("help").long("help").action(ArgAction::Help).help("Print usage").display_order(usize::MAX);
     let mut command = command.disable_help_flag(true).args_override_self(true).arg(help).next_display_order(0);
     let (about, long) = (command.get_about().cloned(), command.get_long_about().cloned());
-    // clap makes a command's own flags only now, and describes it as what is written at their type.
+    // clap builds a deferred command's flags only now, and overwrites its description with the doc comment of their
+    // type.
     command.render_usage();
     command.about(Resettable::from(about)).long_about(Resettable::from(long)).mut_args(bend_argument)
 }
@@ -160,7 +162,7 @@ fn own_usage(command: &mut Command) -> Option<String> {
     usage.strip_prefix("Usage: ").map(|usage| usage.trim().to_owned())
 }
 
-/// The command that the words lead to, and its path (`skep service create`). A flag that is not known ends it.
+/// The subcommand that the arguments select, and its path (`skep service create`). Stops at an unknown flag.
 fn innermost<'a>(tree: &'a Command, words: &[OsString]) -> (&'a Command, String) {
     let (mut command, mut path) = (tree, tree.get_name().to_owned());
     let mut rest = words.iter().skip(1);
@@ -186,7 +188,7 @@ fn innermost<'a>(tree: &'a Command, words: &[OsString]) -> (&'a Command, String)
     (command, path)
 }
 
-/// The command directly below another one that a word names.
+/// The direct subcommand with this name or alias.
 fn named<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
     command.get_subcommands().find(|sub| sub.get_name() == word || sub.get_all_aliases().any(|alias| alias == word))
 }
@@ -223,7 +225,7 @@ fn refusal(tree: &Command, words: &[OsString], error: &clap::Error) -> Refusal {
     }
     let unknown = format!("{path} {}", context(error, ContextKind::InvalidSubcommand));
     if let Some(reason) = unknown.strip_prefix("skep ").and_then(unsupported::command) {
-        return Refusal { message: format!("skep: there is no {unknown}: {reason}\n"), asked_for: false, code: 1 };
+        return Refusal { message: format!("skep: {unknown} is not supported: {reason}\n"), asked_for: false, code: 1 };
     }
     let usage = own_usage(&mut command.clone()).unwrap_or_default();
     let usage = usage.strip_prefix(&path).map_or_else(|| format!("{path} {usage}"), |rest| format!("{path}{rest}"));
@@ -266,7 +268,7 @@ fn suggestion(tree: &Command, command: &Command, path: &str, error: &clap::Error
     Some(remedy.to_owned())
 }
 
-/// What is wrong, and the exit code: 125 for flags, 1 for the rest.
+/// The error message and the exit code: 125 for flag errors, 1 for the rest.
 fn wording(command: &Command, path: &str, error: &clap::Error) -> (String, i32) {
     let given = context(error, ContextKind::InvalidArg);
     match error.kind() {
@@ -308,7 +310,7 @@ fn wording(command: &Command, path: &str, error: &clap::Error) -> (String, i32) 
     }
 }
 
-/// Why there is no such flag, where it is docker's.
+/// Explains why a Docker flag is not supported, if `name` is one.
 fn without(path: &str, name: &str) -> Option<String> {
     let path = path.strip_prefix("skep")?.trim_start();
     unsupported::flag(path, name).map(|reason| format!("{name} is not supported: {reason}"))
@@ -483,7 +485,7 @@ mod tests {
         refused("skep ps extra", 1, "skep: 'skep ps' accepts no arguments");
         refused("skep tag x", 1, "skep: 'skep tag' requires 2 arguments");
         refused("skep nope", 1, "skep: unknown command: skep nope");
-        refused("skep context ls", 1, "skep: there is no skep context: skep works only on the local host");
+        refused("skep context ls", 1, "skep: skep context is not supported: skep works only on the local host");
         refused("skep run --cpu-count 2 x", 125, "--cpu-count is not supported: it applies only to Windows containers");
         for line in ["-H tcp://x ps", "--host=tcp://x ps", "-D --host tcp://x ps", "-c x ps", "--tlsverify ps"] {
             let said = read(&format!("skep {line}")).unwrap_err().message;
@@ -501,7 +503,7 @@ mod tests {
         refused(
             "skep volume update x",
             1,
-            "skep: there is no skep volume update: skep has no volumes of the Container",
+            "skep: skep volume update is not supported: skep has no volumes of the Container",
         );
         refused("skep service nope", 1, "skep: unknown command: skep service nope");
         refused("skep swarm join", 1, "skep: 'skep swarm join' requires 1 argument");

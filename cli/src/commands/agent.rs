@@ -1,7 +1,7 @@
-//! `agent`: this node's part in the swarm, in the foreground.
+//! `agent`: runs this node's swarm agent in the foreground.
 //!
-//! `swarm init` and `swarm join` start it detached; systemd or a person starts it after a reboot. Containers do not
-//! depend on it: it may end at any time, and the next one adopts them.
+//! `swarm init` and `swarm join` start it detached; systemd or the user starts it after a reboot. Containers do not
+//! depend on it: it may exit at any time, and the next agent adopts them.
 
 mod api_child;
 
@@ -21,17 +21,17 @@ use skep_image::PullOptions;
 use crate::args::system::Agent;
 use crate::context::{self, Node};
 
-/// How often what a burst of tasks took is given back.
+/// How often freed heap memory is returned to the kernel.
 const PAUSE: Duration = Duration::from_secs(60);
 
 /// `agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
 pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     node.engine().require_root()?;
     let binary = context::own_program()?;
-    // Out of the session of whoever started it: a terminal that closes takes its session with it.
+    // Leave the caller's session, so that closing the terminal does not kill the agent.
     nix::unistd::setsid().ok();
     if args.exit_when_idle {
-        // A command has started it, and is soon over.
+        // Started by a short-lived command, so leave that command's systemd unit.
         skep_runtime::kernel::cgroup::leave_callers_unit();
     }
     skep_net::have_descriptors();
@@ -39,21 +39,22 @@ pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     if args.api {
         api_child::serve(node, args)?;
     } else if args.api_group.is_some() || args.api_mode.is_some() {
-        bail!("--api-group and --api-mode say who may use the API: ask for it with --api");
+        bail!("--api-group and --api-mode require --api");
     }
-    // One that a command has started has only inherited it.
+    // An agent started by a command has only inherited `NOTIFY_SOCKET`.
     let systemd = std::env::var_os("NOTIFY_SOCKET").filter(|_| !args.exit_when_idle);
     let serving = Serving {
         registries: Box::new(|| PullOptions::for_environment(&context::environment())),
         time_scale: time_scale(),
         advertised: args.advertised.request().map_err(|error| anyhow!(error))?,
         exit_when_idle: args.exit_when_idle,
-        // The API ends with it. And before systemd has started the next, a `swarm join` would start one of its own.
+        // The API would exit with the agent. And until systemd restarted the agent, `swarm join` would start one of its
+        // own.
         stays: args.api || systemd.is_some(),
         metrics: args.metrics.clone(),
         started: Box::new(move || {
             if let Some(Err(error)) = systemd.as_deref().map(say_ready) {
-                tracing::warn!(%error, "systemd is not told that the agent has started");
+                tracing::warn!(%error, "cannot notify systemd that the agent is ready");
             }
         }),
     };
@@ -76,7 +77,7 @@ fn say_ready(socket: &OsStr) -> std::io::Result<()> {
     UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
 }
 
-/// Gives the machine back what reading the command line took, and from time to time what a burst of work did.
+/// Starts a thread that returns freed heap memory to the kernel: once after argument parsing, then every `pause`.
 pub(super) fn keep_memory_small(pause: Duration) {
     const FIRST: Duration = Duration::from_secs(3);
     skep_runtime::kernel::share_heaps();
@@ -88,7 +89,7 @@ pub(super) fn keep_memory_small(pause: Duration) {
         }
     };
     if let Err(error) = thread::Builder::new().name("memory".to_owned()).spawn(trim) {
-        tracing::warn!(%error, "memory that is not used is kept");
+        tracing::warn!(%error, "cannot start the memory trimming thread; unused memory will not be released");
     }
 }
 

@@ -1,7 +1,7 @@
-//! `api`: docker's Engine API for this machine, in the foreground.
+//! `api`: serves the Docker Engine API for this host, in the foreground.
 //!
-//! systemd, an agent or a person starts it; containers do not depend on it. Where systemd has opened the socket, it leaves when
-//! nobody has been there for a while, and is started again with the next client.
+//! systemd, an agent or the user starts it; containers do not depend on it. With systemd socket activation, it exits
+//! when idle and is started again for the next client.
 
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -26,11 +26,11 @@ use crate::context::{self, Node};
 use crate::docker_host;
 use crate::parse::listen::Address;
 
-/// How long nobody has to be there.
+/// How long a socket-activated server stays up without a client.
 const IDLE: Duration = Duration::from_secs(60);
-/// How often what a burst of clients took is given back.
+/// How often freed heap memory is returned to the kernel.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Whose members use docker without being root.
+/// The group whose members may use Docker without being root.
 const GROUP: &str = "docker";
 
 /// `api`
@@ -82,26 +82,27 @@ fn take_stdin() -> std::io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Whoever has `DOCKER_HOST` name one of them means this node by it, also where he types `skep`.
+/// Marks the Unix sockets as this node's, so that `skep` commands accept a `DOCKER_HOST` that points to one of them.
 fn own_sockets(node: &Node, listening: &[Listening]) {
     let run_root = &node.engine().roots().run_root;
     let path = |listening: &Listening| match listening {
-        // One at which somebody answers stays his.
+        // Skip a socket on which another server is listening.
         Listening::Unix(path) => UnixStream::connect(path).is_err().then(|| path.clone()),
         Listening::Open(socket) => Some(getsockname::<UnixAddr>(socket.as_raw_fd()).ok()?.path()?.to_owned()),
         Listening::Tcp(_) => None,
     };
     for socket in listening.iter().filter_map(path) {
         if let Err(error) = docker_host::own_socket(&socket, run_root) {
-            tracing::warn!(socket = %socket.display(), %error, "commands will take it for another engine's");
+            tracing::warn!(socket = %socket.display(), %error, "cannot mark the socket as this node's; skep commands \
+                         will treat it as another engine's");
         }
     }
 }
 
-/// Returns when this process is told to end.
+/// Returns a future that resolves on SIGTERM or SIGINT.
 ///
 /// # Errors
-/// It cannot be.
+/// The signal handlers cannot be installed.
 pub(super) fn told_to_end() -> Result<impl Future<Output = ()>> {
     let (mut ended, mut interrupted) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     Ok(async move {
@@ -113,18 +114,18 @@ pub(super) fn told_to_end() -> Result<impl Future<Output = ()>> {
     })
 }
 
-/// Has this process end with the agent that has started it.
+/// Makes this process exit when its parent agent does.
 fn end_with(agent: i32) -> Result<()> {
-    set_pdeathsig(Signal::SIGTERM).context("cannot be told of the agent's end")?;
+    set_pdeathsig(Signal::SIGTERM).context("cannot set the parent-death signal")?;
     if getppid().as_raw() != agent {
-        bail!("the agent that has started this API has ended");
+        bail!("the agent that started this API server has exited");
     }
-    // Where memory is short, it is not to be spared as the agent is; a lower one may stay.
+    // Do not inherit the agent's protection from the OOM killer; if the write fails, the lower score stays.
     fs::write("/proc/self/oom_score_adj", "0").ok();
     Ok(())
 }
 
-/// Who may connect over TCP.
+/// Which clients may connect over TCP.
 fn clients(args: &Api) -> Result<TcpClients> {
     match (&args.tlscacert, &args.tlscert, &args.tlskey, args.insecure_tcp) {
         (None, None, None, false) => Ok(TcpClients::Nobody),
@@ -135,21 +136,21 @@ fn clients(args: &Api) -> Result<TcpClients> {
             key: key.clone(),
         })),
         (.., true) => {
-            bail!("--insecure-tcp asks nobody for a certificate: leave out either it or --tlscacert and its like")
+            bail!("--insecure-tcp cannot be combined with --tlscacert, --tlscert or --tlskey")
         }
-        _ => bail!("--tlscacert, --tlscert and --tlskey belong together: name all three files"),
+        _ => bail!("--tlscacert, --tlscert and --tlskey must be used together"),
     }
 }
 
-/// The number of the sockets' group: docker's own, if there is one and no other is named.
+/// The GID for the sockets: that of the requested group, or else of `docker` if that group exists.
 pub(super) fn group(asked: Option<&str>) -> Result<Option<u32>> {
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();
     let Some(name) = asked else { return Ok(number_of(&groups, GROUP)) };
     let number = name.parse().ok().or_else(|| number_of(&groups, name));
-    number.map(Some).with_context(|| format!("there is no group {name}: make it with groupadd --system {name}"))
+    number.map(Some).with_context(|| format!("group {name} does not exist; create it with groupadd --system {name}"))
 }
 
-/// The number of a group in the lines of group(5).
+/// Looks up a group's GID in the contents of group(5).
 fn number_of(groups: &str, name: &str) -> Option<u32> {
     let rest = groups.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     rest.split(':').nth(1)?.parse().ok()

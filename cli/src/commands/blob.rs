@@ -79,7 +79,7 @@ fn spec(name: String, labels: &[String], template_driver: Option<String>) -> Blo
     BlobSpec { name: Some(name), labels: Some(env::pairs(labels)), templating, ..BlobSpec::default() }
 }
 
-/// What a file or the standard input holds; of what is far too large, enough to be refused.
+/// Reads a file or stdin. Oversized input is cut off at a length that still fails the size check.
 fn read(kind: BlobKind, file: &str) -> Result<Data> {
     let (source, place): (Box<dyn Read>, _) = match file {
         "" => bail!("{kind} file is required"),
@@ -104,7 +104,7 @@ fn create(node: &Node, kind: BlobKind, spec: &BlobSpec) -> Result<i32> {
     Ok(0)
 }
 
-/// Puts another version in force, and waits for the services that get it.
+/// Switches to another version, and waits for the affected services to converge.
 fn change(
     node: &Node,
     name: &str,
@@ -139,7 +139,7 @@ fn history(node: &Node, kind: BlobKind, name: &str, format: Option<&str>, quiet:
     Ok(0)
 }
 
-/// One of them, in docker's shape.
+/// A secret or config as Docker's inspect JSON.
 pub(super) fn object(node: &Node, kind: BlobKind, name: &str) -> Result<Value> {
     Ok(serde_json::to_value(find(node, kind, name)?)?)
 }
@@ -158,7 +158,7 @@ fn inspect(node: &Node, kind: BlobKind, names: &[String], format: Option<&str>, 
     each(names, |name| Ok(page(kind, &find(node, kind, name)?)))
 }
 
-/// One of them, for people.
+/// Formats a secret or config for `inspect --pretty`.
 fn page(kind: BlobKind, blob: &Blob) -> String {
     let time = |text: &str| docker::moment(text).map(human::local_time).unwrap_or_default();
     let labels = blob.spec.labels.iter().flatten().map(|(key, value)| match value.as_str() {

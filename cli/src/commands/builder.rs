@@ -1,4 +1,4 @@
-//! `builder …`.
+//! The `builder build` and `builder prune` commands.
 
 use anyhow::Result;
 

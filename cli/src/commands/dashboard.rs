@@ -1,4 +1,4 @@
-//! `dashboard`: the swarm in a browser, in the foreground.
+//! `dashboard`: serves the swarm's web dashboard, in the foreground.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{self, PathBuf};
@@ -14,13 +14,13 @@ use crate::context::{self, Node};
 use crate::format::output;
 use crate::parse::listen::Address;
 
-/// Where pages are had, and by whom.
+/// Where the dashboard listens, and how clients authenticate.
 struct Place {
     listening: Listening,
     tcp: TcpClients,
-    /// None where the socket's mode says who may come.
+    /// `None` for a Unix socket, whose file mode controls access.
     token: Option<Token>,
-    /// What its user has to know.
+    /// Connection instructions to print for the user.
     said: String,
 }
 
@@ -31,7 +31,7 @@ pub(super) fn run(node: &Node, args: &Dashboard) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         let own = swarm.info().await?;
         if !own.control_available {
-            // Who is no manager says so.
+            // Fails with the usual error if this node is not a manager.
             swarm.networks().await?;
         }
         let place = match &args.listen {
@@ -52,12 +52,10 @@ pub(super) fn run(node: &Node, args: &Dashboard) -> Result<i32> {
     Ok(0)
 }
 
-/// Whoever may open the socket is let in: from elsewhere, by SSH.
+/// Listens on a Unix socket. Anyone who can open it has access; remote users forward it over SSH.
 fn at_socket(path: PathBuf, args: &Dashboard) -> Result<Place> {
     if args.tlscert.is_some() || args.tlskey.is_some() {
-        bail!(
-            "--tlscert and --tlskey are for --listen tcp://ADDRESS:PORT: nobody else reads what is said at a unix socket"
-        );
+        bail!("--tlscert and --tlskey are for --listen tcp://ADDRESS:PORT: a unix socket does not use TLS");
     }
     let path = path::absolute(&path).with_context(|| format!("{} cannot be made an absolute path", path.display()))?;
     let said = format!(
@@ -69,10 +67,10 @@ fn at_socket(path: PathBuf, args: &Dashboard) -> Result<Place> {
     Ok(Place { listening: Listening::Unix(path), tcp: TcpClients::Nobody, token: None, said })
 }
 
-/// Whoever has the address that is printed is let in.
+/// Listens on TCP. Anyone with the printed URL, which contains the token, has access.
 fn over_tcp(address: SocketAddr, own: &str, args: &Dashboard) -> Result<Place> {
     if args.group.is_some() {
-        bail!("--group is for a unix socket: over TCP, whoever has the token is let in");
+        bail!("--group is for a unix socket: over TCP, the token controls access");
     }
     let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on tcp://{address}"))?;
     let reached = reached_at(listener.local_addr().context("a socket has no address")?, own);
@@ -80,22 +78,22 @@ fn over_tcp(address: SocketAddr, own: &str, args: &Dashboard) -> Result<Place> {
         (Some(certificate), Some(key)) => Some(Certificate::read(certificate, key)?),
         (None, None) if address.ip().is_loopback() => None,
         (None, None) => Some(Certificate::made_for(vec![hostname(), reached.ip().to_string()])?),
-        _ => bail!("--tlscert and --tlskey belong together: name both files"),
+        _ => bail!("--tlscert and --tlskey must be used together"),
     };
     let token = Token::random();
     let scheme = if shown.is_some() { "https" } else { "http" };
     let mut said = format!("The dashboard is at\n\n    {scheme}://{reached}/?token={}\n\n", token.as_str());
     if let Some(fingerprint) = shown.as_ref().and_then(|shown| shown.fingerprint.as_ref()) {
         said += &format!(
-            "Your browser will ask whether you trust it, as no authority vouches for it (--tlscert, --tlskey). The SHA-256 \
-             fingerprint of\nits certificate has to be\n\n    {fingerprint}\n\n"
+            "The certificate is self-signed, so your browser will show a warning (use --tlscert and --tlskey to \
+             provide your own).\nCheck that its SHA-256 fingerprint is\n\n    {fingerprint}\n\n"
         );
     }
     let tcp = TcpClients::Asked(shown.map(|shown| shown.identity));
     Ok(Place { listening: Listening::Open(listener.into()), tcp, token: Some(token), said })
 }
 
-/// Where others reach a socket: one that listens at all of the machine's addresses by the one that the swarm uses.
+/// The address to print for a listener: for a wildcard address, the node's swarm address.
 fn reached_at(listening: SocketAddr, own: &str) -> SocketAddr {
     let ip = listening.ip();
     let reached = if ip.is_unspecified() { own.parse().unwrap_or(ip) } else { ip };
@@ -131,7 +129,7 @@ mod tests {
         assert!(open.said.contains("https://127.0.0.1:") && open.said.contains("fingerprint"), "{}", open.said);
         assert!(open.token.is_some() && matches!(open.tcp, TcpClients::Asked(Some(_))));
         let half = over_tcp("127.0.0.1:0".parse().unwrap(), "", &args(Some("/a.pem"))).map(drop).unwrap_err();
-        assert!(half.to_string().contains("belong together"));
+        assert!(half.to_string().contains("must be used together"));
         assert!(at_socket("/d.sock".into(), &args(Some("/a.pem"))).is_err());
         assert!(at_socket("/d.sock".into(), &args(None)).unwrap().said.contains("ssh -N -L 8080:/d.sock "));
     }

@@ -1,4 +1,4 @@
-//! `system df`.
+//! `system df`: shows disk usage.
 
 use anyhow::Result;
 use jiff::Timestamp;
@@ -70,7 +70,7 @@ fn rows(usage: &DiskUsage, no_trunc: bool) -> [Vec<Value>; 3] {
     ]
 }
 
-/// A container without what its image takes, which is told of that.
+/// A container without the size of its image, which is reported with the image.
 fn alone(container: &Summary) -> Summary {
     Summary { size_root_fs: None, ..container.clone() }
 }

@@ -68,21 +68,21 @@ fn read(flags: &EventFlags) -> Result<(Form, ReadEvents)> {
     Ok((Form::read(flags.format.as_deref())?, request))
 }
 
-/// How an event looks.
+/// The output format of events.
 enum Form {
     /// Docker's line.
     Line,
-    /// An object in a line.
+    /// One JSON object per line.
     Json,
-    /// What a template makes of it.
+    /// A Go template.
     Template(Compiled),
 }
 
 impl Form {
-    /// Reads `--format`, and tries it: one that names what no event has is refused at once.
+    /// Parses `--format` and renders it once, so that an unknown field is rejected immediately.
     ///
     /// # Errors
-    /// As docker has it, with exit code 64.
+    /// An invalid template, with exit code 64 as in Docker.
     fn read(format: Option<&str>) -> Result<Self> {
         let refused = |reason: String| {
             let reason = reason.trim_start_matches("template parsing error: ");
@@ -110,7 +110,7 @@ impl Form {
         Ok(0)
     }
 
-    /// Prints an event; false when nobody reads any more.
+    /// Prints an event. Returns false if the reader has closed the pipe.
     fn print(&self, event: &Message) -> Result<bool> {
         let text = match self {
             Self::Line => line(event, &zone()),
@@ -125,7 +125,7 @@ impl Form {
     }
 }
 
-/// As templates name it.
+/// The event's fields, under the names that templates use.
 fn fields(event: &Message) -> Value {
     let Message { status, id, from, kind, action, actor, scope, time, time_nano } = event;
     json!({

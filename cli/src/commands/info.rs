@@ -1,4 +1,4 @@
-//! `info`.
+//! `info`: shows system-wide information.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -10,7 +10,7 @@ use crate::context::{self, Node};
 use crate::format::human;
 use crate::format::output;
 
-/// The order in which the facts are shown as JSON.
+/// The order of the fields in JSON output.
 const ORDER: [&str; 28] = [
     "ID",
     "Containers",
@@ -42,14 +42,14 @@ const ORDER: [&str; 28] = [
     "Warnings",
 ];
 
-/// Likewise of a node without a swarm.
+/// The order of the `Swarm` fields on a node without a swarm.
 const ORDER_WITHOUT_SWARM: [&str; 4] = ["LocalNodeState", "NodeID", "ControlAvailable", "Error"];
 
 /// `info`
 pub(super) fn run(node: &Node, args: &Info) -> Result<i32> {
     let (engine, format) = (node.engine(), output::given(args.format.as_deref()));
     let info = match format {
-        // Scripts ask for whatever docker's daemon says.
+        // Scripts may ask for any field that the Docker daemon reports.
         Some(_) => context::block_on(async { Ok(engine.daemon_info().await?) })?,
         None if engine.is_in_swarm() => context::block_on(async { Ok(engine.info().await?) })?,
         None => engine.machine_info()?,

@@ -1,4 +1,4 @@
-//! `inspect`: whatever has this name, container first, as docker looks.
+//! `inspect`: looks up a name among all object types, in Docker's order (containers first).
 
 use anyhow::{Result, anyhow, bail};
 use serde_json::Value;
@@ -19,8 +19,7 @@ pub(super) fn run(node: &Node, args: &Inspect) -> Result<i32> {
     show(&args.names, args.format.as_deref(), |name| object(node, name, args))
 }
 
-/// Prints what these names stand for. A name that stands for nothing is told on the standard error, and the exit code
-/// says so, too.
+/// Prints the named objects. A name that is not found is reported on stderr and makes the exit code 1.
 pub(super) fn show(names: &[String], format: Option<&str>, object: impl Fn(&str) -> Result<Value>) -> Result<i32> {
     let mut found = Vec::new();
     let mut code = 0;
@@ -54,12 +53,12 @@ fn object(node: &Node, name: &str, args: &Inspect) -> Result<Value> {
     bail!("No such object: {name}")
 }
 
-/// Whether the name may be another object's.
+/// Whether this error means that the lookup should continue with the next object type.
 fn may_be_of_another_kind(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::NotFound | ErrorKind::BadArgument | ErrorKind::NotAManager | ErrorKind::NotInSwarm)
 }
 
-/// What a name stands for among the objects of a kind.
+/// Looks up a name among the objects of one type.
 pub(super) fn of_kind(node: &Node, name: &str, kind: &str, size: bool) -> Result<Value> {
     match kind {
         "container" => container::inspect::object(node, name, size),

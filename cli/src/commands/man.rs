@@ -1,4 +1,4 @@
-//! `man`: manual pages, made of the tree that the help is made of.
+//! `man`: generates man pages from the same command tree as `--help`.
 
 use std::fs::create_dir_all;
 use std::io;
@@ -23,7 +23,7 @@ pub(super) fn run(args: &system::Man) -> Result<i32> {
 
 /// The file name and the content of every page.
 pub(crate) fn pages() -> io::Result<Vec<(String, Vec<u8>)>> {
-    // What it says is in the pages themselves.
+    // The `help` command would only repeat the pages.
     let mut tree = usage::command().mut_subcommand("help", |help| help.hide(true));
     // Gives each command the name of its page: skep-service-create.
     tree.build();

@@ -1,4 +1,4 @@
-//! `migrate …`.
+//! `migrate docker`: shows the migration plan, asks for confirmation and applies it.
 
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 fn docker(node: &Node, args: &Flags) -> Result<i32> {
     let format = output::given(args.format.as_deref());
     if format.is_some() && !args.dry_run {
-        bail!("--format is for the plan alone: add --dry-run");
+        bail!("--format applies only to the plan: add --dry-run");
     }
     let wishes = Wishes {
         only: args.only.iter().map(|word| Part::read(word)).collect::<Result<_, _>>()?,
@@ -53,7 +53,7 @@ fn docker(node: &Node, args: &Flags) -> Result<i32> {
     context::block_on(bring(node, &docker, &plan))
 }
 
-/// Does one step after the other, and goes on after an error.
+/// Applies the plan's steps in order, continuing after errors.
 async fn bring(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
     let mut code = 0;
     for step in plan.steps() {
@@ -100,7 +100,9 @@ fn told(plan: &Plan) -> String {
     }
     if plan.items.iter().any(|item| item.kind == Kind::Container && item.fate == Fate::Comes) {
         parts.push(
-            "What containers have written outside of volumes stays: docker commit makes images of it.\n".to_owned(),
+            "Files that containers wrote outside of volumes are not migrated: save them as images with docker \
+             commit.\n"
+                .to_owned(),
         );
     }
     match parts.is_empty() {

@@ -69,7 +69,7 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
 
 /// A panic aborts, and a core dump would put the secrets and keys in memory on the disk. Containers have limits of their own.
 fn leave_no_core() {
-    // Not 0, which the kernel ignores where it pipes dumps to a program (its fs/coredump.c).
+    // Not 0, which the kernel ignores when it pipes dumps to a program (see fs/coredump.c).
     const NONE: u64 = 1;
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_CORE) {
         setrlimit(Resource::RLIMIT_CORE, NONE.min(hard), hard).ok();
@@ -101,8 +101,8 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
         Command::Ui(args) => ui::run(node, &args),
         Command::Dashboard(args) => dashboard::run(node, &args),
         Command::Migrate(command) => migrate::dispatch(node, command),
-        // Where it comes first, it has been read by itself.
-        Command::Oci(_) => bail!("'oci' has flags of its own: it has to be the first word"),
+        // As the first argument, `oci` is handled by its own parser.
+        Command::Oci(_) => bail!("'oci' has its own flags and must be the first argument"),
         Command::Inspect(args) => inspect::run(node, &args),
 
         Command::Attach(args) => container::dispatch(node, OfContainer::Attach(args)),

@@ -1,4 +1,4 @@
-//! `skep node …`.
+//! `skep node …`: lists, inspects and manages swarm nodes.
 
 mod add;
 
@@ -21,7 +21,7 @@ use crate::format::output::{self, List};
 use crate::parse::placement::resource_texts;
 use crate::parse::{env, filter};
 
-/// Runs one of them.
+/// Runs a `node` subcommand.
 pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Add(args) => add::run(node, &args),
@@ -96,7 +96,7 @@ fn row(node: &SwarmNode, own: &str, tls_status: &str, is_default_table: bool) ->
     })
 }
 
-/// One node, in docker's shape.
+/// A node as Docker's inspect JSON.
 pub(crate) fn object(node: &Node, name: &str) -> Result<Value> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;

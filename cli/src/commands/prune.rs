@@ -46,16 +46,16 @@ pub(super) fn run(node: &Node, args: &Prune) -> Result<i32> {
         reclaimed += node.engine().prune_builds(&Filters::default())?;
     }
     total(reclaimed)?;
-    // Those of a swarm may be out of reach, which keeps nothing else.
+    // An unreachable swarm fails the network prune; report that last, so that the rest is still pruned.
     networks.map(|()| 0)
 }
 
-/// Whether the cache of builds goes, which is one thing, and has neither age nor labels.
+/// Whether the build cache is pruned. It is removed as a whole, and has no age or labels to filter by.
 fn removes_builds(filters: &Filters) -> bool {
     ["label", "until"].iter().all(|key| filters.values(key).is_empty())
 }
 
-/// What would go, and by which filters.
+/// The confirmation text: what will be removed, and the filters.
 fn warning(args: &Prune, filters: &Filters) -> String {
     let mut going = vec!["all stopped containers", "all networks not used by at least one container"];
     if args.volumes {

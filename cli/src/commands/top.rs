@@ -1,4 +1,4 @@
-//! `service top`, `node top`.
+//! `service top` and `node top`: live resource usage of tasks, per service or node.
 
 use anyhow::Result;
 use futures::StreamExt;
@@ -12,9 +12,9 @@ use crate::context::{self, Node};
 use crate::format::human;
 use crate::format::output::{self, List};
 
-/// Looks at most, a second apart, until all nodes have told what their tasks use.
+/// Maximum number of samples, a second apart, to wait for all nodes to report their tasks' usage.
 const LOOKS: usize = 5;
-/// What docker shows while it does not know.
+/// Docker's placeholder for an unknown value.
 const UNKNOWN: &str = "--";
 
 /// `service top`
@@ -33,7 +33,7 @@ fn run(node: &Node, of: UsageOf, names: &[String], flags: &TopFlags) -> Result<i
         while let Some((number, usages)) = looks.next().await {
             let usages = usages?;
             if flags.no_stream {
-                // One of an earlier release never tells.
+                // A node on an earlier release never reports usage.
                 if number + 1 < LOOKS && usages.iter().any(|usage| usage.measured < usage.running) {
                     continue;
                 }
@@ -65,7 +65,7 @@ fn print(usages: &[TasksUsage], flags: &TopFlags) -> Result<()> {
     list.print(flags.format.as_deref(), None)
 }
 
-/// What a service's or a node's tasks use, in the words of the table.
+/// The table row for the usage of a service's or a node's tasks.
 pub(super) fn row(usage: &TasksUsage) -> Value {
     let (memory, limit) = (usage.memory_bytes as f64, usage.memory_limit_bytes as f64);
     let is_known = usage.measured > 0 || usage.running == 0;
@@ -74,7 +74,7 @@ pub(super) fn row(usage: &TasksUsage) -> Value {
         "ID": usage.id,
         "Name": usage.name,
         "Tasks": usage.running.to_string(),
-        // As docker: of one processor.
+        // As in Docker, 100% is one CPU.
         "CPUPerc": known(format!("{:.2}%", usage.nano_cpus as f64 / 1e7)),
         "MemUsage": known(format!("{} / {}", human::binary_size(memory), human::binary_size(limit))),
         "MemPerc": known(format!("{:.2}%", if limit > 0.0 { memory / limit * 100.0 } else { 0.0 })),

@@ -10,7 +10,8 @@ use crate::args::compose;
 use crate::args::system::Version;
 use crate::format::output;
 
-/// Whether no more is asked for than this: scripts do it often, and the tree of commands takes longer than all the rest.
+/// Whether the command line is only `--version`. Scripts run that often, and building the command tree would take
+/// longer than all the rest.
 pub(crate) fn is_all(words: &[OsString]) -> bool {
     matches!(words, [_, word] if word == "--version" || word == "-v")
 }

@@ -1,4 +1,4 @@
-//! `skep volume …`.
+//! `skep volume …`: creates, lists, inspects and removes volumes.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::format::human;
 use crate::format::output::{self, List};
 use crate::parse::{env, filter};
 
-/// Runs one of them.
+/// Runs a `volume` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Create(args) => create(node, &args),
@@ -38,7 +38,7 @@ fn create(node: &Node, args: &Create) -> Result<i32> {
     Ok(0)
 }
 
-/// One volume, in docker's shape.
+/// A volume as Docker's inspect JSON.
 pub(super) fn object(node: &Node, name: &str) -> Result<Value> {
     Ok(serde_json::to_value(node.engine().inspect_volume(name)?)?)
 }
@@ -66,7 +66,7 @@ fn list(node: &Node, args: &ListFlags) -> Result<i32> {
     Ok(0)
 }
 
-/// A volume with what templates may ask of it.
+/// A volume's row, with all fields that templates can use.
 pub(super) fn row(volume: &Volume) -> Value {
     let usage = volume.usage_data;
     let size = usage.filter(|usage| usage.size >= 0).map(|usage| human::size(usage.size as f64, 4));

@@ -1,4 +1,4 @@
-//! An archive that a command writes: into a file, all or nothing, or to the standard output, unless that is a terminal.
+//! Writes a command's archive output: atomically to a file, or to stdout unless that is a terminal.
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, anyhow, bail};
 use skep_common::files::{Durability, FileError, replace_by};
 
-/// `what` is what cannot be done where the path is none, as in "failed to save image".
+/// `what` names the operation in the error for an invalid path, as in "failed to save image".
 pub(crate) fn write(path: Option<&str>, what: &str, write: impl FnOnce(&File) -> Result<()>) -> Result<()> {
     let Some(path) = path.filter(|path| !path.is_empty()).map(Path::new) else {
         if io::stdout().is_terminal() {
             bail!("cowardly refusing to save to a terminal. Use the -o flag or redirect");
         }
-        // Not through the buffer that is made for lines.
+        // Bypass stdout's line buffer.
         return write(&File::from(io::stdout().as_fd().try_clone_to_owned()?));
     };
     let path = place(path).map_err(|error| error.context(format!("failed to {what}")))?;
@@ -38,10 +38,11 @@ impl From<FileError> for Failed {
     }
 }
 
-/// Where a file of that name is to be written. A link stays, and what is no file is not replaced by one: `/dev/stdout` is either.
+/// Validates and resolves an output path. A symlink is followed, and anything but a regular file is rejected, so that
+/// neither is replaced: `/dev/stdout` can be either.
 ///
 /// # Errors
-/// There can be no file.
+/// The path cannot be a regular file.
 pub(crate) fn place(path: &Path) -> Result<PathBuf> {
     if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty())
         && !directory.exists()

@@ -1,4 +1,4 @@
-//! Times and sizes for people, as docker words them.
+//! Human-readable times and sizes, formatted as in Docker.
 
 use std::sync::OnceLock;
 
@@ -30,7 +30,7 @@ pub(crate) fn local_time(time: Timestamp) -> String {
     time.to_zoned(zone()).strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
 }
 
-/// What went one way and the other: `1.2kB / 648B`.
+/// Formats a pair of I/O byte counts: `1.2kB / 648B`.
 pub(crate) fn both_ways(first: u64, second: u64) -> String {
     format!("{} / {}", size(first as f64, 3), size(second as f64, 3))
 }

@@ -1,4 +1,4 @@
-//! How values and lists look: sizes and times for people, tables, templates, bars.
+//! Output formatting: human-readable sizes and times, tables, templates and progress bars.
 
 pub(crate) mod archive;
 pub(crate) mod build;

@@ -45,7 +45,7 @@ impl List<'_> {
         table::aligned(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
     }
 
-    /// A list's rows have their fields in the order of the alphabet; what is inspected keeps its own.
+    /// The rows with their fields sorted alphabetically. Inspect output keeps its own order.
     fn sorted_rows(&self) -> impl Iterator<Item = Value> {
         self.rows.iter().cloned().map(|mut row| {
             row.sort_all_objects();
@@ -79,17 +79,17 @@ impl List<'_> {
     }
 }
 
-/// What was asked for: an empty format asks for nothing.
+/// The `--format` value, treating an empty one as unset.
 pub(crate) fn given(format: Option<&str>) -> Option<&str> {
     format.filter(|format| !format.is_empty())
 }
 
-/// As docker: a table that is live is drawn over the last one.
+/// Clears the screen before a live table is redrawn, unless `--format` is given, as in Docker.
 pub(crate) fn begin_anew(format: Option<&str>) -> Result<()> {
     if given(format).is_none() { print("\x1b[H\x1b[2J") } else { Ok(()) }
 }
 
-/// A row without its method.
+/// Removes the field that backs a row's template method.
 pub(crate) fn plain(mut row: Value) -> Value {
     if let Some(fields) = row.as_object_mut() {
         fields.shift_remove(template::METHOD);
@@ -123,7 +123,7 @@ pub(crate) fn inspect(objects: &[Value], format: Option<&str>) -> Result<()> {
     print(&text)
 }
 
-/// Prints what there is only one of: as JSON it is in no array.
+/// Prints a single object; as JSON, it is not wrapped in an array.
 pub(crate) fn single(object: Value, format: &str) -> Result<()> {
     if format == "json" { line(object) } else { inspect(&[object], Some(format)) }
 }
@@ -137,7 +137,7 @@ pub(crate) fn indented(value: &Value) -> Result<String> {
     Ok(String::from_utf8(bytes)?)
 }
 
-/// Writes to the standard output; a reader who has gone away is no error.
+/// Writes to stdout; a closed pipe is not an error.
 pub(crate) fn print(text: &str) -> Result<()> {
     use std::io::Write;
     match std::io::stdout().lock().write_all(text.as_bytes()).and_then(|()| std::io::stdout().lock().flush()) {
@@ -146,7 +146,7 @@ pub(crate) fn print(text: &str) -> Result<()> {
     }
 }
 
-/// Prints a line; a reader who has gone away is no error.
+/// Prints a line; a closed pipe is not an error.
 pub(crate) fn line(text: impl std::fmt::Display) -> Result<()> {
     print(&format!("{text}\n"))
 }

@@ -1,4 +1,4 @@
-//! A pull as it goes: bars on a terminal, docker's plain lines elsewhere.
+//! Shows pull progress: bars on a terminal, otherwise Docker's plain lines.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -86,7 +86,7 @@ impl Progress for PullProgress {
             return;
         }
         let text = words::of_layer(&event);
-        // Only what lasts is worth a line where nothing can be overwritten.
+        // Without a terminal, print only status changes, not byte counts.
         if event.count().is_none() && layer.said != text {
             layer.said.clone_from(&text);
             self.line(&format!("{name}: {text}"));

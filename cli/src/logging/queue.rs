@@ -1,16 +1,16 @@
-//! Lines of a log on their way to a thread that writes them. An agent may have one async thread: if that waited for a disk that
-//! hangs, the node would count as down.
+//! A non-blocking log writer: lines are queued for a dedicated thread. An agent may have only one async thread; if that
+//! blocked on a hung disk, the node would be marked down.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// While so much waits, further lines are dropped.
+/// While this many bytes are queued, further lines are dropped.
 const BYTES_MAX: usize = 1 << 20;
-/// How long the end of the program waits for the last lines.
+/// How long the process waits at exit for the queue to drain.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Takes a line with each write, and never waits.
+/// Accepts one line per write, and never blocks.
 #[derive(Default)]
 pub(super) struct Queue {
     state: Mutex<State>,
@@ -50,7 +50,7 @@ impl Queue {
             }
             let (lines, dropped) = (std::mem::take(&mut state.lines), std::mem::take(&mut state.dropped));
             drop(state);
-            // There is nowhere to tell of a failure.
+            // There is nowhere to report a failure.
             sink.write_all(&lines).ok();
             if dropped > 0 {
                 writeln!(sink, "{dropped} lines are missing here: the log could not be written in time").ok();

@@ -1,4 +1,4 @@
-//! `--secret` and `--config` of services.
+//! Parses `--secret` and `--config` of services.
 
 use skep_engine::docker::service::{FileReference, FileTarget};
 

@@ -1,4 +1,4 @@
-//! What is asked of a block device: `/dev/sda:VALUE`.
+//! Parses per-device block I/O limits and weights: `/dev/sda:VALUE`.
 
 use skep_common::human;
 use skep_engine::docker::create::{ThrottleDevice, WeightDevice};

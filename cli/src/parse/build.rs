@@ -1,4 +1,4 @@
-//! What `build` is told of secrets, ssh agents, caches and its output.
+//! Parses the `build` flags for secrets, SSH agents, caches, attestations and output.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use skep_image::Reference;
 
 use super::csv;
 
-/// One `--secret`: `id=ID[,src=FILE | ,env=VARIABLE]`. What is in neither is in the variable or the file of that name.
+/// One `--secret`: `id=ID[,src=FILE | ,env=VARIABLE]`. With neither, the variable or else the file named ID is used.
 pub(crate) fn secret(
     text: &str,
     environment: impl Fn(&str) -> Option<String>,
@@ -67,7 +67,7 @@ pub(crate) fn cache(text: &str) -> Result<Vec<BuildPlace>, String> {
     }
 }
 
-/// The same for buildah. It keeps caches in repositories, where each step has a tag of its own.
+/// Like `cache`, for buildah, which keeps caches in repositories with one tag per step.
 pub(crate) fn cache_repositories(text: &str) -> Result<Vec<String>, String> {
     let repository = |place: BuildPlace| {
         let name = place.attributes.get("ref").filter(|_| place.kind == "registry");
@@ -77,7 +77,7 @@ pub(crate) fn cache_repositories(text: &str) -> Result<Vec<String>, String> {
     cache(text)?.into_iter().map(repository).collect()
 }
 
-/// `--provenance` and `--sbom`: whether they are wanted, and with what attributes, which are a yes.
+/// `--provenance` and `--sbom`: the attributes if enabled, otherwise `None`. Giving attributes enables it.
 pub(crate) fn attestation(text: &str) -> Option<String> {
     match csv::boolean(text) {
         Some(is_wanted) => is_wanted.then(String::new),
@@ -85,7 +85,8 @@ pub(crate) fn attestation(text: &str) -> Option<String> {
     }
 }
 
-/// `--output`: `type=KIND,dest=PATH,KEY=VALUE`, a directory, or `-` for an archive; with where it goes.
+/// `--output`: `type=KIND,dest=PATH,KEY=VALUE`, a directory, or `-` for an archive. Returns the exporter and its
+/// destination.
 pub(crate) fn output(text: &str) -> Result<(BuildPlace, Option<String>), String> {
     if !text.contains('=') {
         let kind = if text == "-" { "tar" } else { "local" };

@@ -58,8 +58,8 @@ fn lines(path: &str, text: &str) -> Result<Vec<String>, String> {
     Ok(variables)
 }
 
-/// Files first, then flags; the later one wins, in place of the earlier. A name that gets no value stays alone, and so
-/// removes the image's variable.
+/// Merges files, then flags; a later value replaces an earlier one in place. A name that gets no value is kept bare,
+/// which unsets the image's variable.
 pub(crate) fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, String> {
     let mut all = Vec::new();
     for path in files {

@@ -1,4 +1,4 @@
-//! `--external-ca`: who signs the nodes' certificates outside of the swarm.
+//! Parses `--external-ca`: an external CA that signs the nodes' certificates.
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -26,7 +26,7 @@ pub(crate) fn external_ca(text: &str) -> Result<ExternalCa, String> {
     Ok(authority)
 }
 
-/// The same, or nothing: then the managers sign themselves.
+/// Also accepts an empty value, which makes the managers sign certificates themselves.
 pub(crate) fn or_none(text: &str) -> Result<Option<ExternalCa>, String> {
     (!text.is_empty()).then(|| external_ca(text)).transpose()
 }

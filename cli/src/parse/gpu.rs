@@ -1,4 +1,4 @@
-//! `--gpus`: how many graphics cards, or which.
+//! Parses `--gpus` into a device request: a GPU count or a list of devices.
 
 use skep_engine::docker::create::DeviceRequest;
 
@@ -11,7 +11,7 @@ pub(crate) fn request(text: &str) -> Result<DeviceRequest, String> {
     let mut seen: Vec<String> = Vec::new();
     let words = |value: &str| value.split(',').map(str::to_owned).collect::<Vec<_>>();
     for field in csv::fields(text)? {
-        // A number alone is how many.
+        // A bare number is the count.
         let (key, value) = field.split_once('=').unwrap_or(("count", &field));
         if seen.iter().any(|other| other == key) {
             return Err(format!("gpu request key '{key}' can be specified only once"));
@@ -36,7 +36,7 @@ pub(crate) fn request(text: &str) -> Result<DeviceRequest, String> {
     Ok(request)
 }
 
-/// All are -1.
+/// `all` is -1.
 fn count(text: &str) -> Result<i64, String> {
     match text {
         "all" => Ok(-1),

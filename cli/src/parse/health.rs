@@ -30,7 +30,7 @@ pub(crate) struct HealthFlags {
 }
 
 impl HealthFlags {
-    /// The check, if any flag is given. What is not given is nought, and inherited.
+    /// The health check, if any flag is given. Unset values are zero, which means inherited.
     pub(crate) fn spec(&self) -> Result<Option<HealthCheck>, String> {
         let any = self.health_cmd.is_some()
             || self.health_retries.is_some()

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use skep_engine::swarm::metrics::MetricsAddress;
 
-/// Where clients of the API come from.
+/// A listen address of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Address {
     /// The path of a socket.
@@ -20,10 +20,10 @@ pub(crate) fn address(text: &str) -> Result<Address, String> {
         Some(("unix", path)) if !path.is_empty() => Ok(Address::Unix(path.into())),
         Some(("tcp", address)) => {
             let read = address.parse().map(Address::Tcp);
-            read.map_err(|_| format!("{address:?} is no IP address of this machine with a port"))
+            read.map_err(|_| format!("{address:?} is not an IP address with a port"))
         }
-        Some(("fd", _)) => Err("sockets that systemd opens are served by themselves: leave it out".to_owned()),
-        _ => Err("it has to be unix://PATH or tcp://ADDRESS:PORT".to_owned()),
+        Some(("fd", _)) => Err("fd:// is not needed: sockets passed by systemd are served automatically".to_owned()),
+        _ => Err("expected unix://PATH or tcp://ADDRESS:PORT".to_owned()),
     }
 }
 
@@ -35,14 +35,14 @@ pub(crate) fn metrics(text: &str) -> Result<MetricsAddress, String> {
     match address(text) {
         Ok(Address::Unix(path)) => Ok(MetricsAddress::Unix(path)),
         Ok(Address::Tcp(found)) => Ok(MetricsAddress::Tcp(found)),
-        Err(_) => Err("it has to be an IP address of this machine with a port, or unix://PATH".to_owned()),
+        Err(_) => Err("expected an IP address with a port, or unix://PATH".to_owned()),
     }
 }
 
 /// The mode of a file, as chmod(1) takes it.
 pub(crate) fn mode(text: &str) -> Result<u32, String> {
     let read = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
-    read.ok_or_else(|| "a mode is octal, such as 0660".to_owned())
+    read.ok_or_else(|| "expected an octal mode, such as 0660".to_owned())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The value syntaxes of the command line: pure functions from text to values, in docker's error words.
+//! Parsers for flag values: pure functions from text to values, with Docker's error messages.
 //!
 //! Called by the argument types in [`crate::args`] (as clap value parsers) and by the commands.
 //! Invariant: nothing here touches the system but [`mod@env`], which reads files that the user names.

@@ -10,19 +10,19 @@ use super::csv;
 pub(crate) struct NetworkSpec {
     /// Name or id; `host`, `none`, `bridge` or `container:ID` have meanings of their own.
     pub name: String,
-    /// More names by which the container is found there.
+    /// Additional DNS names of the container on this network.
     pub aliases: Vec<String>,
-    /// The address to have.
+    /// The static IPv4 address.
     pub address: Option<Ipv4Addr>,
-    /// The IPv6 address to have.
+    /// The static IPv6 address.
     pub ipv6_address: Option<Ipv6Addr>,
-    /// Link-local addresses to have beside those.
+    /// Additional link-local addresses.
     pub link_local: Vec<String>,
-    /// The MAC address to have.
+    /// The static MAC address.
     pub mac_address: Option<String>,
     /// Driver options of the endpoint.
     pub driver_options: BTreeMap<String, String>,
-    /// The leg with the highest has the default route.
+    /// The endpoint with the highest priority provides the default route.
     pub gateway_priority: i32,
 }
 

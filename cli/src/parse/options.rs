@@ -53,7 +53,7 @@ pub(crate) fn bytes_or_unlimited(text: &str) -> Result<i64, SizeError> {
     if text == "-1" { Ok(-1) } else { human::parse_binary_size(text) }
 }
 
-/// A service's `--memory-swap`. Nought is no swap at all, so it is the empty one that says nothing.
+/// A service's `--memory-swap`. Zero means no swap, so the empty string means unset.
 pub(crate) fn swap(text: &str) -> Result<Option<i64>, SizeError> {
     (!text.is_empty()).then(|| bytes_or_unlimited(text)).transpose()
 }
@@ -87,16 +87,16 @@ pub(crate) fn signal_name(text: &str) -> Result<String, SignalError> {
     signal::parse(text).map(|_| text.to_owned())
 }
 
-/// `--stop-signal` of a service; none leads back to the image's.
+/// `--stop-signal` of a service; an empty value restores the image's.
 pub(crate) fn signal_name_or_none(text: &str) -> Result<String, SignalError> {
     if text.is_empty() { Ok(String::new()) } else { signal_name(text) }
 }
 
-/// A name of a program that can stand in any shell's script as it is.
+/// A command name that is safe to put unquoted into any shell's script.
 pub(crate) fn program_name(text: &str) -> Result<String, String> {
     match names::is_restricted(text) {
         true => Ok(text.to_owned()),
-        false => Err("only letters, digits, '_', '.' and '-' can be in it".to_owned()),
+        false => Err("only letters, digits, '_', '.' and '-' are allowed".to_owned()),
     }
 }
 

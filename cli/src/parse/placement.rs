@@ -1,5 +1,5 @@
-//! Where services go, after what, and what nodes have: `--placement-pref`, `--after`, `--generic-resource`,
-//! `--node-generic-resource`.
+//! Parses flags for service placement, startup order and node resources: `--placement-pref`, `--after`,
+//! `--generic-resource`, `--node-generic-resource`.
 
 use clap::Args;
 use skep_engine::docker::service::{
@@ -9,22 +9,22 @@ use skep_engine::docker::swarm::Advertised;
 
 use super::env;
 
-/// Weight of an affinity that names none.
+/// The default weight of an affinity.
 const WEIGHT_DEFAULT: i64 = 1;
 
-/// What a machine says of itself; `swarm init`, `swarm join` and `agent` have these flags.
+/// The labels and resources that a node advertises; flags of `swarm init`, `swarm join` and `agent`.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AdvertisedFlags {
-    /// Set key=value labels of this machine, for constraints on engine.labels (empty: none)
+    /// Set key=value labels on this node, for constraints on engine.labels (empty: remove all)
     #[arg(long, value_name = "list")]
     pub label: Vec<String>,
-    /// Advertise user-defined resources of this machine, as KIND=NUMBER or KIND=ID (empty: none)
+    /// Advertise user-defined resources on this node, as KIND=NUMBER or KIND=ID (empty: remove all)
     #[arg(long, value_name = "list")]
     pub node_generic_resource: Vec<String>,
 }
 
 impl AdvertisedFlags {
-    /// What is said from now on; what no flag names stays as it was.
+    /// The values to advertise from now on; those without a flag stay unchanged.
     pub(crate) fn request(&self) -> Result<Advertised, String> {
         let given = |texts: &[String]| texts.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
         let labels = given(&self.label).iter().map(|text| env::label(text)).collect::<Result<Vec<_>, _>>()?;
@@ -64,7 +64,7 @@ pub(crate) fn reservation(text: &str) -> Result<(String, i64), String> {
     match count.parse() {
         Ok(count) if count > 0 => Ok((kind.to_owned(), count)),
         _ => Err(format!(
-            "invalid generic-resource request {text}: give a number; which units a task gets is the scheduler's choice"
+            "invalid generic-resource request {text}: give a number; the scheduler chooses which units a task gets"
         )),
     }
 }

@@ -57,7 +57,7 @@ fn parts(spec: &str) -> Result<(Option<&str>, &str, &str), String> {
     }
 }
 
-/// One `-p` of `run`: one or, of ranges, several ports.
+/// One `-p` of `run`: a single port, or several for a range.
 pub(crate) fn published(spec: &str) -> Result<Vec<PortSpec>, String> {
     let (address, host_text, container) = parts(spec)?;
     let (container, protocol_text) = split_protocol(container);
@@ -86,7 +86,7 @@ pub(crate) fn published(spec: &str) -> Result<Vec<PortSpec>, String> {
         .collect())
 }
 
-/// Each port of the container, after those of the host that it may have.
+/// Pairs each container port with the host ports that it may use.
 fn paired(host: Option<Range>, Range(first, last): Range) -> Result<Vec<(Option<Range>, u16)>, String> {
     let host = host.filter(|range| *range != Range(0, 0));
     if let Some(host) = host
@@ -108,7 +108,7 @@ fn paired(host: Option<Range>, Range(first, last): Range) -> Result<Vec<(Option<
     Ok(each.collect())
 }
 
-/// A local port that leads to one of a task.
+/// A local port forwarded to a task's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Forward {
     /// Where to listen; port 0 is any that is free.
@@ -117,7 +117,7 @@ pub(crate) struct Forward {
     pub port: u16,
 }
 
-/// One port of `service port-forward`: `[ADDRESS:][LOCAL:]PORT`; without an address, this machine's own.
+/// One port of `service port-forward`: `[ADDRESS:][LOCAL:]PORT`. The address defaults to 127.0.0.1.
 pub(crate) fn forward(spec: &str) -> Result<Forward, String> {
     let mut parts = spec.rsplitn(3, ':');
     let number = |text: &str| text.parse::<u16>().map_err(|_| format!("invalid port: {text:?}"));
@@ -172,7 +172,7 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
             }
             "source" => {
                 if !matches!(value, "client" | "masquerade") {
-                    return Err(format!("invalid source value {value}: it is client or masquerade"));
+                    return Err(format!("invalid source value {value}: must be client or masquerade"));
                 }
                 port.source = Some(value.to_owned());
             }

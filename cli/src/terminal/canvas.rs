@@ -1,4 +1,4 @@
-//! What is drawn, as the sequences that every terminal of the last decades knows: sixteen colours and no description of it.
+//! A ratatui backend that emits basic ANSI escape sequences: sixteen colours, and no terminfo.
 
 use std::convert::Infallible;
 
@@ -9,15 +9,15 @@ use ratatui::style::{Color, Modifier};
 
 use super::raw;
 
-/// For a terminal that does not say.
+/// The default size, if the terminal reports none.
 const USUAL: (u16, u16) = (24, 80);
 
-/// Gathers what is to be written. A picture that is as the last one takes nothing.
+/// Buffers the bytes to write. An unchanged frame adds none.
 #[derive(Debug)]
 pub(super) struct Canvas {
     pub(super) bytes: Vec<u8>,
     is_coloured: bool,
-    /// How the next character will look.
+    /// The current colour and modifiers.
     worn: (Color, Modifier),
     cursor: Option<Position>,
 }
@@ -46,7 +46,7 @@ impl Canvas {
     }
 }
 
-/// Of the sixteen; others are the terminal's own.
+/// The SGR code of one of the sixteen colours; others use the terminal's default.
 fn code(colour: Color) -> Option<&'static str> {
     Some(match colour {
         Color::Black => "30",
@@ -119,7 +119,7 @@ impl Backend for Canvas {
     }
 
     fn clear_region(&mut self, region: ClearType) -> Result<(), Infallible> {
-        // What is cleared looks as the next character would.
+        // Cleared cells take the current style.
         self.wear(Color::Reset, Modifier::empty());
         self.put(match region {
             ClearType::All => "\x1b[2J",

@@ -1,4 +1,5 @@
-//! A program in a container that is a child of this process: it has our standard streams, or a terminal whose master we hold.
+//! Supervises a container process that is a child of this one. It shares our standard streams, or has a pseudo-terminal
+//! whose master we hold.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -17,23 +18,22 @@ use super::sink::Sink;
 
 /// Bytes of one read.
 const READ_SIZE: usize = 4096;
-/// What an output that cannot be written is called.
-const WRITE: &str = "write the program's output failed";
+/// The error context for a failed write of output.
+const WRITE: &str = "cannot write the process's output";
 
-/// Waits for the end of a program and hands on to it every signal that comes, and what is typed on its terminal. The result is
-/// its exit code.
+/// Waits for a process to exit, forwarding signals and terminal input to it. Returns its exit code.
 ///
 /// # Errors
 /// The terminal fails.
 pub(crate) fn accompany(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) -> Result<i32> {
     let stdin = io::stdin();
     let raw = match &terminal {
-        Some(_) => RawTerminal::enter(stdin.as_fd()).context("set the terminal up failed")?,
+        Some(_) => RawTerminal::enter(stdin.as_fd()).context("cannot set up the terminal")?,
         None => None,
     };
     let mut console = terminal.map(|master| Console::new(master, io::stdout().as_fd())).transpose()?;
     console.iter().for_each(Console::fit);
-    // It may have ended before anybody waited for the signal.
+    // It may have exited before SIGCHLD was blocked.
     let mut exit_code = reaped(pid)?;
     loop {
         let happened = wait(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;
@@ -55,13 +55,13 @@ pub(crate) fn accompany(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) 
     }
 }
 
-/// Passes on what comes, as long as the program is there to get it.
+/// Forwards pending signals while the process is running.
 fn on_signals(pid: i32, signals: &Signals, console: &mut Option<Console>, exit_code: &mut Option<i32>) -> Result<()> {
     while let Some(signal) = signals.next() {
         match Signal::try_from(signal) {
             Ok(Signal::SIGCHLD) => *exit_code = exit_code.or(reaped(pid)?),
             Ok(Signal::SIGWINCH) if console.is_some() => console.iter().for_each(Console::fit),
-            _ if exit_code.is_none() => oci::signal(pid, signal).context("pass a signal on failed")?,
+            _ if exit_code.is_none() => oci::signal(pid, signal).context("cannot forward a signal")?,
             // Only its output is still to be written.
             _ if default_action(signal) == DefaultAction::End => *console = None,
             _ => {}
@@ -75,19 +75,20 @@ enum Source {
     Signals,
     /// Something is typed.
     Keys,
-    /// The program's terminal takes more of it.
+    /// The process's terminal is writable.
     Input,
     /// The program has printed something.
     Output,
-    /// The user's terminal takes more of it.
+    /// The user's terminal is writable.
     Screen,
 }
 
-/// The program's terminal and the user's. Nothing waits for either: the one may be full until the other is read.
+/// Relays between the process's terminal and the user's. Both are non-blocking: one may stay full until the other is
+/// read.
 struct Console {
     master: File,
     screen: Sink,
-    /// What the program has not taken yet.
+    /// Input that the process has not read yet.
     typed: Vec<u8>,
     /// The program may still print.
     prints: bool,
@@ -97,12 +98,12 @@ struct Console {
 
 impl Console {
     fn new(master: OwnedFd, screen: BorrowedFd<'_>) -> Result<Self> {
-        rustix::io::ioctl_fionbio(&master, true).context("set the program's terminal up failed")?;
+        rustix::io::ioctl_fionbio(&master, true).context("cannot set up the process's terminal")?;
         let screen = Sink::new(screen).context(WRITE)?;
         Ok(Self { master: master.into(), screen, typed: Vec::new(), prints: true, reads: true })
     }
 
-    /// Makes it as large as ours.
+    /// Resizes the process's terminal to match ours.
     fn fit(&self) {
         if let Some((rows, columns)) = raw::size() {
             let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
@@ -115,8 +116,8 @@ impl Console {
         self.screen.waiting() > 0
     }
 
-    /// What there is to wait for: nothing is read before what was read last has gone on. Once the program has `ended`, only its
-    /// output counts.
+    /// The descriptors to poll. A side is not read until its previous data has been written. Once the process has
+    /// `ended`, only its output matters.
     fn watched<'a>(&'a self, keys: BorrowedFd<'a>, ended: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
         let mut watched = Vec::new();
         if !ended && !self.typed.is_empty() {
@@ -135,7 +136,7 @@ impl Console {
     /// Takes what is typed.
     fn read_keys(&mut self, keys: BorrowedFd<'_>) {
         let mut buffer = [0_u8; READ_SIZE];
-        // Without the buffer that `Stdin` has: nobody could wait for what is in there.
+        // Bypass `Stdin`'s buffer, whose contents poll cannot see.
         match rustix::io::read(keys, buffer.as_mut_slice()) {
             Ok(count) if count > 0 => {
                 self.typed.extend_from_slice(&buffer[..count]);
@@ -147,12 +148,12 @@ impl Console {
         }
     }
 
-    /// Hands on what was typed, as far as the program's terminal takes it.
+    /// Writes as much pending input as the process's terminal accepts.
     fn hand_on(&mut self) {
         match self.master.write(&self.typed) {
             Ok(count) => _ = self.typed.drain(..count),
             Err(error) if is_for_now(&error) => {}
-            // Nobody is there to take it.
+            // The other end has closed.
             Err(_) => (self.reads, self.typed) = (false, Vec::new()),
         }
     }
@@ -163,7 +164,7 @@ impl Console {
         match self.master.read(&mut buffer) {
             Ok(count) if count > 0 => self.screen.write(&buffer[..count]).context(WRITE)?,
             Err(error) if is_for_now(&error) => {}
-            // A terminal whose last user is gone says EIO.
+            // A pseudo-terminal returns EIO once its last user has closed it.
             _ => self.prints = false,
         }
         Ok(())
@@ -174,7 +175,7 @@ fn is_for_now(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
-/// Waits until something happens; once the program has `ended`, only looks what there is, unless the screen is behind.
+/// Polls for events. Once the process has `ended`, it blocks only while output is waiting for the screen.
 fn wait(signals: &Signals, console: Option<&Console>, keys: BorrowedFd<'_>, ended: bool) -> Result<Vec<Source>> {
     let mut watched = vec![(Source::Signals, signals.as_fd(), PollFlags::POLLIN)];
     watched.extend(console.into_iter().flat_map(|console| console.watched(keys, ended)));
@@ -188,10 +189,10 @@ fn wait(signals: &Signals, console: Option<&Console>, keys: BorrowedFd<'_>, ende
     Ok(happened.map(|((source, ..), _)| *source).collect())
 }
 
-/// The exit code of the program, if it has ended. Others who have lost their parent to this process are buried on the way.
+/// The process's exit code, if it has exited. Also reaps orphans that were reparented to this process.
 fn reaped(pid: i32) -> Result<Option<i32>> {
     let mut exit_code = None;
-    while let Some((child, code)) = oci::reap(None).context("wait for the program failed")? {
+    while let Some((child, code)) = oci::reap(None).context("cannot wait for the process")? {
         if child == pid {
             exit_code = Some(code);
         }

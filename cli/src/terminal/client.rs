@@ -1,4 +1,5 @@
-//! The loop between the user and a session: one poll(2), one bounded read per turn and source.
+//! The event loop that relays between the user's terminal and a container session: one poll(2) per iteration, and one
+//! bounded read per source.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -18,21 +19,21 @@ use super::sink::Sink;
 
 /// Bytes of one read.
 const READ_SIZE: usize = 16 << 10;
-/// Bytes that wait for one side, from which on no more are read from the other.
+/// Backpressure limit: with this many bytes queued for one side, the other is not read.
 const WAITING_MAX: usize = 64 << 10;
-/// What an output that cannot be written is called.
+/// The error context for a failed write of output.
 const WRITE: &str = "write the container's output failed";
 
-/// How a session is attended.
+/// Options for relaying a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Options {
-    /// Keys that leave the program running; `None` is Ctrl-P Ctrl-Q, empty is none.
+    /// The detach key sequence; `None` is Ctrl-P Ctrl-Q, and empty disables detaching.
     pub detach_keys: Option<Vec<u8>>,
-    /// When the signals that this process gets are the program's.
+    /// When to forward signals to the process.
     pub forward: Forward,
 }
 
-/// When the signals that this process gets are the program's. Others do to this process what they do by default.
+/// When signals to the client are forwarded to the container's process. Otherwise they have their default action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Forward {
     /// Always.
@@ -43,12 +44,12 @@ pub(crate) enum Forward {
     Never,
 }
 
-/// How it ended.
+/// How a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     /// The program ended with this exit code.
     Exited(i32),
-    /// The user left it running.
+    /// The user detached.
     Left,
     /// This signal ended the client.
     Signalled(i32),
@@ -61,7 +62,7 @@ pub(crate) enum End {
 pub(crate) fn attend(session: Session, signals: Signals, options: &Options) -> Result<End> {
     let with_keys = session.has_terminal() && session.takes_input();
     let raw = match with_keys {
-        true => RawTerminal::enter(io::stdin().as_fd()).context("set the terminal up failed")?,
+        true => RawTerminal::enter(io::stdin().as_fd()).context("cannot set up the terminal")?,
         false => None,
     };
     let (has_terminal, reads_input) = (session.has_terminal(), session.takes_input());
@@ -99,10 +100,10 @@ struct Client {
     has_terminal: bool,
     reads_input: bool,
     decoder: OutputDecoder,
-    /// For the session.
+    /// Bytes queued for the session.
     waiting: Vec<u8>,
     sinks: [Sink; 2],
-    /// Of the program, once it has ended: what it has printed is still to be written.
+    /// The process's exit code once it has exited; its output may still be pending.
     exit_code: Option<i32>,
 }
 
@@ -170,7 +171,7 @@ impl Client {
         Ok(watched.iter().map(|(source, ..)| *source).zip(events).filter(|(_, events)| !events.is_empty()).collect())
     }
 
-    /// Passes signals on, or does what they do.
+    /// Forwards signals, or performs their default action.
     fn on_signals(&mut self) -> Option<End> {
         while let Some(signal) = self.signals.next() {
             if signal == Signal::SIGCONT as i32 {
@@ -185,7 +186,7 @@ impl Client {
                 }
             } else if self.forward {
                 if let Err(error) = self.peer.signal(signal) {
-                    tracing::debug!(%error, signal, "signal not passed on");
+                    tracing::debug!(%error, signal, "cannot forward the signal");
                 }
             } else {
                 match signals::default_action(signal) {
@@ -204,12 +205,12 @@ impl Client {
         signals::stop();
     }
 
-    /// This process was stopped, and goes on: the shell has used the terminal meanwhile.
+    /// Handles SIGCONT: the shell has used the terminal while this process was stopped.
     fn go_on(&mut self) {
         if let Some(raw) = &self.raw
             && let Err(error) = raw.make_raw()
         {
-            tracing::debug!(%error, "the terminal is not raw any more");
+            tracing::debug!(%error, "cannot put the terminal back into raw mode");
         }
         self.window();
     }
@@ -273,7 +274,7 @@ impl Client {
         Ok(None)
     }
 
-    /// An output whose reader is gone ends the client; the program is told, so that it ends as it would without one.
+    /// A closed output ends the client. The session is notified, so that the process ends as it would on a broken pipe.
     fn written(&mut self, outcome: io::Result<()>) -> Result<()> {
         if outcome.is_err() {
             Input::EndOfOutput.encode(&mut self.waiting);
@@ -288,7 +289,7 @@ impl Client {
         }
     }
 
-    /// Sends what waits, as far as the session takes it.
+    /// Sends as much queued input as the socket accepts.
     fn send(&mut self) {
         let mut sent = 0;
         while sent < self.waiting.len() {
@@ -296,7 +297,7 @@ impl Client {
                 Ok(count) => sent += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // The program has ended: what it still says is read next.
+                // The process has exited; its remaining output is read next.
                 Err(_) => {
                     sent = self.waiting.len();
                     self.reads_input = false;

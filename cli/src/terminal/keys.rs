@@ -1,11 +1,11 @@
-//! Keys, told by the bytes that terminals send for them.
+//! Decodes terminal input bytes and escape sequences into keys.
 
-/// Bytes after which a sequence that has not ended is none.
+/// An unterminated escape sequence longer than this is discarded.
 const SEQUENCE_MAX: usize = 32;
 const ESCAPE: u8 = 0x1b;
 const BELL: u8 = 0x07;
 
-/// What somebody presses.
+/// A key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Key {
     /// A character.
@@ -28,14 +28,14 @@ pub(crate) enum Key {
     End,
 }
 
-/// Makes keys of what is read, however it is cut.
+/// An incremental decoder; input may be split anywhere.
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     waiting: Vec<u8>,
 }
 
 impl Keys {
-    /// The keys that are whole with these bytes.
+    /// Adds bytes, and returns the keys that are now complete.
     pub(super) fn take(&mut self, bytes: &[u8]) -> Vec<Key> {
         self.waiting.extend_from_slice(bytes);
         let mut keys = Vec::new();
@@ -46,19 +46,19 @@ impl Keys {
         keys
     }
 
-    /// Whether more is to come, or it was the escape key alone.
+    /// Whether an incomplete sequence is pending, which may be a lone Escape.
     pub(super) fn is_open(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Nothing more has come.
+    /// Ends a pending sequence after no more input has arrived.
     pub(super) fn close(&mut self) -> Option<Key> {
         let begun = std::mem::take(&mut self.waiting);
         (begun.as_slice() == [ESCAPE]).then_some(Key::Escape)
     }
 }
 
-/// The first key, if it means one here, and its length; `None` when it is not whole.
+/// The first key, if recognized, and its length in bytes; `None` if it is incomplete.
 fn first(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     let (first, rest) = bytes.split_first()?;
     let key = match *first {
@@ -84,7 +84,8 @@ fn sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
             Some((named(numbers.split(|byte| *byte == b';').next()?, *end.first()?), last + 2))
         }
         (b'O', rest) => Some((named(&[], *rest.first()?), 2)),
-        // The terminal's answer to a program that is gone. Its letters are that program's choice, and no keys.
+        // The terminal's reply to a program that has exited. That program chose its contents, so they must not count as
+        // keys.
         (b']' | b'P', rest) => {
             let end = rest.iter().position(|byte| matches!(*byte, BELL | ESCAPE))?;
             let last = if *rest.get(end)? == BELL { end } else { end + 1 };

@@ -1,13 +1,12 @@
-//! The user's end of a session with a program in a container: descriptors 0, 1 and 2 of this process; and for `ui` a
-//! terminal that is drawn on.
+//! Terminal handling: relays this process's stdin, stdout and stderr to a process in a container, and provides the
+//! full-screen terminal for `ui`.
 //!
-//! Called by `run`, `start -a`, `attach` and `exec`. A terminal is raw meanwhile, its size is passed on, the keys that
-//! leave the program running are looked for, and this process stands for the program: the signals that it gets are the
-//! program's.
+//! Used by `run`, `start -a`, `attach` and `exec`. During a session the terminal is in raw mode, size changes are
+//! forwarded, the detach keys are detected, and signals are proxied to the container's process.
 //!
 //! Invariants:
-//! - **The terminal is as it was before on every way out** but SIGKILL: the end, an error, leaving, a signal, a window
-//!   that was closed; and while this process is stopped.
+//! - **The terminal is restored on every exit path** except SIGKILL: normal exit, an error, detaching, a signal, a
+//!   closed window; and while this process is stopped.
 //! - **Keys are read however slow the screen is**: nothing in the loop blocks, and what waits is bounded.
 
 mod canvas;

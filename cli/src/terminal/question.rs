@@ -1,4 +1,4 @@
-//! Asking the user on the terminal.
+//! Prompts the user on the terminal.
 
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -11,7 +11,7 @@ const LINE_BYTES_MAX: usize = 4096;
 /// Asks for a line on the terminal of the standard input; a secret one is not shown.
 ///
 /// # Errors
-/// [`io::ErrorKind::Interrupted`] if the user gives up with Ctrl-C, and what the terminal says.
+/// [`io::ErrorKind::Interrupted`] if the user presses Ctrl-C, or the terminal's I/O error.
 pub(crate) fn ask(question: &str, is_secret: bool) -> io::Result<String> {
     let mut out = io::stdout().lock();
     let mut put = || write!(out, "{question}").and_then(|()| out.flush());
@@ -22,12 +22,12 @@ pub(crate) fn ask(question: &str, is_secret: bool) -> io::Result<String> {
     }
     let before = tcgetattr(&stdin)?;
     let mut quiet = before.clone();
-    // Ctrl-C ends the line and not this program, which has yet to bring the echo back.
+    // Make Ctrl-C end the line instead of the process, which still has to restore echo.
     quiet.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
     let interrupt = before.special_codes[SpecialCodeIndex::VINTR];
     quiet.special_codes[SpecialCodeIndex::VEOL] = interrupt;
     tcsetattr(&stdin, OptionalActions::Now, &quiet)?;
-    // Only now: whoever answers at once is not to see it either.
+    // Prompt only after echo is off, so that an immediate answer is hidden too.
     let answer = put().and_then(|()| read_line(stdin.as_fd()));
     tcsetattr(&stdin, OptionalActions::Now, &before)?;
     writeln!(out)?;

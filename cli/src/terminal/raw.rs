@@ -1,11 +1,11 @@
-//! The user's terminal: raw while a program in a container has it, and its size.
+//! Raw mode for the user's terminal during a session, and the terminal's size.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// A terminal in raw mode; as it was before, once dropped.
+/// A terminal in raw mode. Dropping it restores the previous mode.
 #[derive(Debug)]
 pub(super) struct RawTerminal {
     fd: OwnedFd,
@@ -30,7 +30,7 @@ impl RawTerminal {
         Ok(tcsetattr(&self.fd, OptionalActions::Now, &raw)?)
     }
 
-    /// As it was before. One that has hung up has no mode any more.
+    /// Restores the previous mode. Errors are ignored, as a terminal that has hung up has no mode.
     pub(super) fn restore(&self) {
         tcsetattr(&self.fd, OptionalActions::Now, &self.before).ok();
     }

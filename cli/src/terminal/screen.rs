@@ -1,7 +1,7 @@
-//! The whole of the user's terminal, to be drawn on.
+//! A full-screen terminal for `ui`.
 //!
-//! It is raw and shows its other screen meanwhile. A line that is slow gets fewer pictures and not late ones, and keys are read
-//! however slow it is.
+//! The terminal is in raw mode and on the alternate screen. On a slow connection, frames are skipped instead of
+//! delayed, and keys are still read.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -22,18 +22,18 @@ use super::raw::RawTerminal;
 use super::signals::{DefaultAction, Signals, default_action};
 use super::sink::Sink;
 
-/// The other screen, empty and without a cursor. A program that was killed may have left the terminal with other letters, or
-/// with a mouse that types.
+/// Switches to the alternate screen, clears it and hides the cursor. Also resets the character set and mouse reporting,
+/// which a killed program may have left changed.
 const ENTER: &[u8] = b"\x1b[?1049h\x1b[0m\x1b(B\x1b[?1000;1002;1003l\x1b[2J\x1b[?25l";
-/// As it was before.
+/// Restores the main screen and the cursor.
 const LEAVE: &[u8] = b"\x1b[0m\x1b[?25h\x1b[?1049l";
-/// Milliseconds after which an escape was the key alone.
+/// Milliseconds after which a lone escape byte counts as the Escape key.
 const ESCAPE_MS: u8 = 50;
-/// Milliseconds that a line may take for some of what is left to be written.
+/// On leaving, milliseconds to wait for the terminal to accept more of the remaining output.
 const FAREWELL_MS: u16 = 500;
 /// Bytes of one read.
 const READ_SIZE: usize = 1024;
-/// Bytes of what a program has said in the end.
+/// Maximum bytes kept of a child's stderr.
 const SAID_MAX: u64 = 4096;
 
 /// What comes from the user.
@@ -41,13 +41,13 @@ const SAID_MAX: u64 = 4096;
 pub(crate) enum Press {
     /// A key.
     Key(Key),
-    /// The window has another size, or has to be drawn anew.
+    /// The window was resized or needs a redraw.
     Window,
     /// This signal ends the process.
     End(i32),
 }
 
-/// A terminal that is drawn on; as it was before, once dropped.
+/// A full-screen terminal. Dropping it restores the terminal.
 pub(crate) struct Screen {
     canvas: Terminal<Canvas>,
     is_coloured: bool,
@@ -57,11 +57,11 @@ pub(crate) struct Screen {
     raw: Arc<RawTerminal>,
 }
 
-/// What became of a program that had the terminal.
+/// The outcome of a child process that was given the terminal.
 #[derive(Debug)]
 pub(crate) struct Lent {
     pub status: ExitStatus,
-    /// On its standard error.
+    /// What it wrote to stderr.
     pub said: String,
 }
 
@@ -85,7 +85,7 @@ impl Screen {
         self.sink.write(ENTER)
     }
 
-    /// Gives the terminal back; what it does not take in time is lost.
+    /// Restores the terminal; output that it does not accept in time is dropped.
     fn leave(&mut self) {
         self.sink.write(LEAVE).ok();
         while let Some(fd) = self.sink.blocked() {
@@ -98,12 +98,12 @@ impl Screen {
         self.raw.restore();
     }
 
-    /// Whether the last picture is there: another one would only wait.
+    /// Whether the last frame is fully written; otherwise a new one would only queue.
     pub(crate) fn is_free(&self) -> bool {
         self.sink.waiting() == 0
     }
 
-    /// Draws a picture over the last one.
+    /// Draws a frame over the last one.
     ///
     /// # Errors
     /// It cannot be written.
@@ -113,7 +113,7 @@ impl Screen {
         self.sink.write(&bytes)
     }
 
-    /// Waits for the user, for `bell`, or until another picture can be drawn.
+    /// Waits for input, for `bell` to become readable, or until another frame can be drawn.
     ///
     /// # Errors
     /// The terminal fails.
@@ -174,7 +174,8 @@ impl Screen {
             return Ok(vec![Press::End(Signal::SIGHUP as i32)]);
         }
         let mut keys = self.keys.take(buffer.get(..count).unwrap_or_default());
-        // What begins with an escape comes at once. Waited for here alone: news that never cease would keep the key back.
+        // The rest of an escape sequence follows immediately. Poll only stdin here, or a steady stream of updates would
+        // delay the key.
         if self.keys.is_open() {
             let mut waited = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
             if !matches!(poll(&mut waited, PollTimeout::from(ESCAPE_MS)), Ok(1..)) {
@@ -193,14 +194,14 @@ impl Screen {
         Ok(presses)
     }
 
-    /// Stops this process until its shell lets it go on, which has the terminal meanwhile.
+    /// Suspends this process, giving the terminal to the shell until it is resumed.
     fn stop(&mut self) -> io::Result<()> {
         self.leave();
         self.signals.stop_job()?;
         self.enter()
     }
 
-    /// Leaves the terminal to another program until that has ended.
+    /// Runs a child process that has the terminal until it exits.
     ///
     /// # Errors
     /// It cannot be started.
@@ -212,7 +213,7 @@ impl Screen {
     }
 
     fn lent(&self, command: &mut Command) -> io::Result<Lent> {
-        // A pipe might be held open by whoever goes on when the program has ended.
+        // A memfd, because a pipe could be held open by processes that outlive the child.
         let mut said = File::from(memfd_create(c"said", MFdFlags::MFD_CLOEXEC)?);
         command.stderr(said.try_clone()?);
         let status = self.accompany(self.signals.lifted(|| command.spawn())??)?;
@@ -222,13 +223,13 @@ impl Screen {
         Ok(Lent { status, said: String::from_utf8_lossy(&bytes).into_owned() })
     }
 
-    /// Waits for a program's end. The signals of keys reach it without us; it has to end before this process does.
+    /// Waits for the child to exit. It gets keyboard signals directly, and must exit before this process does.
     fn accompany(&self, mut child: Child) -> io::Result<ExitStatus> {
         let program = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
         let mut ends = None;
         loop {
             if let Some(status) = child.try_wait()? {
-                // To be found by the next look.
+                // Raise it again for the main loop's next poll.
                 ends.map(raise).transpose()?;
                 return Ok(status);
             }
@@ -238,7 +239,7 @@ impl Screen {
             }
             while let Some(signal) = self.signals.next() {
                 if let Ok(signal @ (Signal::SIGTERM | Signal::SIGHUP)) = Signal::try_from(signal) {
-                    // Shells pass over the other one.
+                    // Interactive shells ignore SIGTERM.
                     kill(program, Signal::SIGHUP).ok();
                     ends = Some(signal);
                 }
@@ -258,7 +259,7 @@ fn blank(is_coloured: bool) -> Terminal<Canvas> {
     terminal
 }
 
-/// A panic ends the process where it is: nothing is dropped, and what it says would be lost with the other screen.
+/// A panic aborts without running destructors, and its message would be lost with the alternate screen.
 fn give_back_on_panic(raw: Arc<RawTerminal>) {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -1,8 +1,8 @@
-//! The signals that an attached client gets.
+//! Blocks an attached client's signals and reads them from a signalfd.
 //!
-//! All that can be caught are held back and read, so that none ends the client before the terminal is restored: but
-//! SIGCHLD, SIGPIPE and SIGURG, which are about this process (docker's client keeps the same ones to itself), and SIGTTIN
-//! and SIGTTOU, by which the shell's job control stops whoever uses its terminal from the background.
+//! All catchable signals are blocked, so that none kills the client before the terminal is restored. The exceptions are
+//! SIGCHLD, SIGPIPE and SIGURG, which concern this process (the Docker CLI does not forward them either), and SIGTTIN
+//! and SIGTTOU, with which job control stops a background process that uses the terminal.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -12,17 +12,17 @@ use nix::sys::signal::{SigSet, Signal, kill, raise};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::Pid;
 
-/// How soon a user who gives up is heard while nothing else is.
+/// How often signals are polled while no event loop is running.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Signals that wait to be read, from [`Signals::hold`] until this is dropped.
+/// Signals are blocked and queued for reading, from [`Signals::hold`] until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Signals {
     waiting: SignalFd,
     before: SigSet,
 }
 
-/// What a signal does to a process that does not care.
+/// A signal's default disposition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DefaultAction {
     Nothing,
@@ -31,8 +31,8 @@ pub(super) enum DefaultAction {
 }
 
 impl Signals {
-    /// From here on signals wait. To be called before the program starts, in a process with one thread: what comes while
-    /// it starts is the program's already.
+    /// Blocks signals from now on. Call it in a single-threaded process, before the container's process starts: signals
+    /// that arrive during its start are already meant for it.
     ///
     /// # Errors
     /// The kernel has no descriptor left.
@@ -40,7 +40,7 @@ impl Signals {
         Self::hold_all_but(&[Signal::SIGCHLD])
     }
 
-    /// As [`Signals::hold`], with the signal by which a child tells of its end.
+    /// Like [`Signals::hold`], including SIGCHLD.
     pub(crate) fn hold_with_children() -> io::Result<Self> {
         Self::hold_all_but(&[])
     }
@@ -57,19 +57,20 @@ impl Signals {
         Ok(Self { waiting, before })
     }
 
-    /// Waits for one that ends a process which does not care: for what is done before there is a program to get it.
+    /// Waits for a signal whose default action is to terminate. For work done before there is a process to forward it
+    /// to.
     pub(crate) async fn ending(&self) -> i32 {
         loop {
             match self.next() {
                 Some(signal) if default_action(signal) == DefaultAction::End => return signal,
                 Some(_) => {}
-                // The runtime's own way to wait for a descriptor is not a safe one.
+                // Polled, because tokio's way to wait for a descriptor is not a safe one.
                 None => tokio::time::sleep(LOOK).await,
             }
         }
     }
 
-    /// Does something with the signals as they were before: a program that is started inherits which are held back.
+    /// Runs `work` with the original signal mask, because a spawned child inherits the mask.
     pub(super) fn lifted<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
         let held = self.before.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_SETMASK)?;
         let done = work();
@@ -77,13 +78,13 @@ impl Signals {
         Ok(done)
     }
 
-    /// Stops all that a shell has started together with this process, as Ctrl-Z does on a terminal that is not raw. Where no
-    /// shell could let it go on, the kernel stops nothing.
+    /// Stops the whole process group, as Ctrl-Z does on a terminal that is not raw. If no shell could resume it, the
+    /// kernel ignores this.
     pub(super) fn stop_job(&self) -> io::Result<()> {
         Ok(self.lifted(|| kill(Pid::from_raw(0), Signal::SIGTSTP))??)
     }
 
-    /// The number of the next one that has come.
+    /// The number of the next pending signal.
     pub(super) fn next(&self) -> Option<i32> {
         self.waiting.read_signal().ok().flatten().map(|signal| signal.ssi_signo as i32)
     }
@@ -97,13 +98,13 @@ impl AsFd for Signals {
 
 impl Drop for Signals {
     fn drop(&mut self) {
-        // They were for the program, which has ended or was left.
+        // Discard them: they were meant for the process, which has exited or was detached from.
         while self.next().is_some() {}
         self.before.thread_set_mask().ok();
     }
 }
 
-/// Of those that are read here.
+/// The default action of a signal that is read here.
 pub(super) fn default_action(signal: i32) -> DefaultAction {
     match Signal::try_from(signal) {
         Ok(Signal::SIGWINCH | Signal::SIGCONT | Signal::SIGCHLD) => DefaultAction::Nothing,
@@ -112,7 +113,7 @@ pub(super) fn default_action(signal: i32) -> DefaultAction {
     }
 }
 
-/// Stops this process, until somebody lets it go on.
+/// Stops this process until it gets SIGCONT.
 pub(super) fn stop() {
     raise(Signal::SIGSTOP).ok();
 }

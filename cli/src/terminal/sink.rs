@@ -1,4 +1,4 @@
-//! Where a program's output goes: a descriptor of this process, written to without waiting for whoever reads there.
+//! A non-blocking, buffered writer to one of this process's descriptors, for a container's output.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -9,24 +9,25 @@ use rustix::io::Errno;
 use rustix::net::{SendFlags, send};
 use rustix::termios::isatty;
 
-/// One output, and what waits to be written to it.
+/// One output and its pending bytes.
 #[derive(Debug)]
 pub(super) struct Sink {
     way: Way,
     terminal: bool,
     waiting: Vec<u8>,
-    /// Its terminal has hung up: what comes is lost.
+    /// A write has failed or the terminal has hung up: further output is discarded.
     lost: bool,
 }
 
-/// How to write without waiting. The descriptor itself stays as it is: others share it, the shell first of all.
+/// How to write without blocking. The original descriptor's flags are not changed, because the shell and others share
+/// it.
 #[derive(Debug)]
 enum Way {
-    /// By a descriptor of our own.
+    /// Through a reopened, non-blocking descriptor.
     Reopened(File),
-    /// By a flag of each call.
+    /// With `MSG_DONTWAIT` on each call.
     Socket(OwnedFd),
-    /// A file never keeps one waiting.
+    /// Directly: a regular file never blocks.
     Plain(File),
 }
 
@@ -40,7 +41,7 @@ impl Sink {
                 let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
                 match open(format!("/proc/self/fd/{}", fd.as_raw_fd()), flags, Mode::empty()) {
                     Ok(own) => Way::Reopened(own.into()),
-                    // Nobody reads there any more, which the first write will tell.
+                    // The reader is gone, which the first write will report.
                     Err(_) => Way::Plain(fd.try_clone_to_owned()?.into()),
                 }
             }
@@ -49,7 +50,7 @@ impl Sink {
         Ok(Self { way, terminal, waiting: Vec::new(), lost: false })
     }
 
-    /// Bytes that wait.
+    /// The number of pending bytes.
     pub(super) fn waiting(&self) -> usize {
         self.waiting.len()
     }
@@ -74,11 +75,11 @@ impl Sink {
         self.flush()
     }
 
-    /// Writes what waits, as far as it goes.
+    /// Writes as many pending bytes as possible without blocking.
     ///
     /// # Errors
-    /// Nobody reads there any more, or the disk is full. A terminal that has hung up is none: the program may have more
-    /// to do than to print.
+    /// The reader is gone, or the disk is full. A terminal hangup is not an error: the process may have other work to
+    /// finish.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let mut written = 0;
         let mut outcome = Ok(());

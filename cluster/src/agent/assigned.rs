@@ -1,4 +1,4 @@
-//! The set of assignments as this node has it.
+//! This node's copy of its assignments, updated from the leader's full and incremental messages.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::model::{
     NetworkTables, Task, TaskId,
 };
 
-/// An increment that does not fit on what is there; the session has to start anew.
+/// An incremental update does not match the current set; the session must be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assignments for set {expected} cannot be applied to set {present}")]
 pub(crate) struct OutOfSequence {
@@ -22,12 +22,12 @@ pub(crate) struct OutOfSequence {
 /// All that is assigned to this node.
 #[derive(Debug, Default)]
 pub(crate) struct Assigned {
-    /// But for the next two, which may be many.
+    /// Everything but endpoints and services, which may be numerous.
     set: Assignments,
     endpoints: KeyedSet<NetworkEndpoint>,
     services: KeyedSet<NetworkService>,
     sequence: String,
-    /// A complete set was received, in this life of the agent.
+    /// A complete set has been received since the agent started.
     pub complete: bool,
 }
 
@@ -43,7 +43,7 @@ impl Assigned {
     /// Applies what the leader sent.
     ///
     /// # Errors
-    /// If it is an increment on another set than the one that is here.
+    /// If it is an incremental update for a different set than the current one.
     pub(crate) fn apply(&mut self, batch: Batch) -> Result<(), OutOfSequence> {
         if batch.complete {
             *self = Self { complete: true, ..Self::default() };
@@ -82,7 +82,7 @@ impl Assigned {
         })
     }
 
-    /// Everything about networks, added to what holds for all of them.
+    /// Adds the assigned networks, endpoints and services to the swarm-wide `tables`.
     pub(crate) fn tables(&self, tables: NetworkTables) -> NetworkTables {
         let networks = self.set.values().map_while(|assignment| match assignment {
             Assignment::Network(network) => Some(network.as_ref().clone()),

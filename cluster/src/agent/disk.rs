@@ -1,4 +1,4 @@
-//! What a worker remembers: its tasks and its networks' tables, so that it can adopt its containers with no manager.
+//! The worker's persistent state: its tasks and network tables, so that it can adopt its containers without a manager.
 //!
 //! ```text
 //! STATE_DIR/tasks/TASK_ID   one api::Task with the status this node reached (protobuf)
@@ -25,17 +25,17 @@ use crate::executor::NodeNetwork;
 use crate::model::{NetworkTables, Task};
 use crate::timing::Timing;
 
-/// Writes that are refused for so many milliseconds (before they are scaled) are told to the leader.
+/// Writes that keep failing for this many milliseconds (before scaling) are reported to the leader.
 const REFUSED_MS: u64 = 10_000;
-/// So is one that has not returned for so many. A slow disk takes long, too, while an image is unpacked.
+/// So is a write that hangs for this many. It is longer because a disk is also slow while an image is unpacked.
 const HANGS_MS: u64 = 60_000;
-/// About what a container needs to be made.
+/// Roughly the space needed to create a container.
 const PROBE_BYTES: usize = 64 << 10;
-/// And so many inodes, twice over.
+/// Twice the number of inodes needed to create one.
 const PROBE_FILES: usize = 32;
 
-/// The worker's directory. Writes are done in order by a thread of its own: a slow disk holds up nobody who shares
-/// the runtime. Dropping it waits for them.
+/// The worker's directory. A dedicated thread does the writes in order, so that a slow disk does not block the async
+/// runtime. Dropping it waits for them.
 #[derive(Debug)]
 pub(super) struct Disk {
     root: PathBuf,
@@ -54,15 +54,15 @@ struct Queue {
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<PathBuf, Content>,
-    /// One of them must not wait for the end of a rest.
+    /// A queued write must not wait for the throttling delay.
     is_urgent: bool,
     closed: bool,
     is_writing: bool,
-    /// A probe is due, although nothing was refused here.
+    /// A probe is due although no write has failed here.
     is_doubted: bool,
     /// The first error since a probe was written.
     refusal: Option<String>,
-    /// When somebody first saw that error, or the write that is going on.
+    /// When that error, or the write in progress, was first observed.
     noticed: Option<Instant>,
 }
 
@@ -70,18 +70,18 @@ struct State {
 #[derive(Debug)]
 enum Content {
     Bytes(Vec<u8>),
-    /// What a power cut may take back: the managers know the task, and what has become of it shows by its container.
+    /// A write that a power cut may undo: the managers know the task, and its container shows its status.
     Task(Vec<u8>),
-    /// Encoded only when it is written: they may be many, and change more often than the disk takes them.
+    /// Encoded only when written: the tables may be large, and change faster than the disk accepts them.
     Tables(Arc<NodeNetwork>),
-    /// There is to be no file.
+    /// Remove the file.
     Nothing,
-    /// Something that is removed at once, and the same at this other path.
+    /// Write probe files and remove them at once, both here and at this other path.
     Probe(PathBuf),
 }
 
 impl Content {
-    /// How long nothing is written after it: large tables would take a processor for as long as anything changes in them.
+    /// The throttling delay after this write: otherwise large tables that keep changing would occupy a whole CPU.
     fn rest(&self) -> Duration {
         const EACH: Duration = Duration::from_micros(100);
         const MOST: Duration = Duration::from_millis(500);
@@ -101,19 +101,19 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// What there is to write is written at once.
+    /// Ends the throttling delay, so that queued writes start at once.
     fn hurry(&self) {
         self.lock().is_urgent = true;
         self.changed.notify_all();
     }
 
-    /// Writes a file, and notes how the disk takes it.
+    /// Writes a file, and records whether it failed.
     fn write(&self, path: &Path, content: Content) {
         let is_probe = matches!(content, Content::Probe(_));
         self.lock().is_writing = true;
         let error = write(path, content).err().map(|error| chain(&error));
         if let Some(error) = error.as_ref().filter(|_| !is_probe) {
-            tracing::error!(%error, "the worker's state could not be written");
+            tracing::error!(%error, "cannot write the worker's state");
         }
         let mut state = self.lock();
         state.is_writing = false;
@@ -123,7 +123,8 @@ impl Queue {
         }
     }
 
-    /// The next writes, after a `rest` that closing and hurrying end; `None` once closed and empty.
+    /// The next writes, after a delay of `rest` that closing or an urgent write ends early; `None` once closed and
+    /// empty.
     fn take(&self, rest: Duration) -> Option<BTreeMap<PathBuf, Content>> {
         let rested = self.changed.wait_timeout_while(self.lock(), rest, |state| !state.closed && !state.is_urgent);
         let (state, _) = rested.unwrap_or_else(PoisonError::into_inner);
@@ -156,8 +157,8 @@ impl Disk {
         Ok(Self { root: root.to_owned(), run_dir: run_dir.to_owned(), queue, writer: Some(writer) })
     }
 
-    /// Why nothing could be written for some time. To be asked regularly: time counts from the question that first finds it,
-    /// and each has a disk that refuses tried again.
+    /// Why writes have been failing or hanging for some time. Call it regularly: time counts from the call that first
+    /// sees the problem, and each call probes a failing disk again.
     pub(super) fn trouble(&self, now: Instant, timing: Timing) -> Option<String> {
         let mut state = self.queue.lock();
         if std::mem::take(&mut state.is_doubted) || state.refusal.is_some() {
@@ -173,7 +174,7 @@ impl Disk {
         (now.saturating_duration_since(since) >= timing.scale(patience_ms)).then_some(reason)
     }
 
-    /// Has the disk tried at the next question: it may have room for these small files, and none for a container.
+    /// Probes the disk at the next health check: it may have space for these small files, but not for a container.
     pub(super) fn doubt(&self) {
         self.queue.lock().is_doubted = true;
     }
@@ -186,7 +187,7 @@ impl Disk {
         let mut tasks: Vec<Task> = Vec::new();
         for entry in std::fs::read_dir(self.root.join("tasks"))? {
             let path = entry?.path();
-            // What a kill left of a file that was being replaced.
+            // A temporary file left by a kill during a replace.
             if path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".")) {
                 std::fs::remove_file(&path)?;
                 continue;
@@ -217,20 +218,21 @@ impl Disk {
         }
     }
 
-    /// Until when this node may run tasks that are the only ones, nanoseconds since the epoch; `None` if it never had any.
+    /// When this node's lease for `--single` tasks expires, in nanoseconds since the epoch; `None` if it never had such
+    /// tasks.
     ///
     /// # Errors
     /// If the file is there and cannot be read.
     pub(super) fn lease(&self) -> io::Result<Option<i64>> {
         match std::fs::read_to_string(self.root.join("lease")) {
-            // What is damaged gives no time.
+            // A corrupt file counts as an expired lease.
             Ok(text) => Ok(Some(text.trim().parse().unwrap_or(0))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Remembers until when this node may run such tasks.
+    /// Stores the expiry of that lease.
     pub(super) fn put_lease(&self, until_ns: i64) {
         self.queue.put(self.root.join("lease"), Content::Bytes(until_ns.to_string().into_bytes()));
         self.queue.hurry();
@@ -249,9 +251,9 @@ impl Disk {
         self.queue.put(self.task_path(id), Content::Nothing);
     }
 
-    /// Remembers the tables of a network, which were as `before`.
+    /// Stores the network tables; `before` is their previous value.
     pub(super) fn put_tables(&self, network: Arc<NodeNetwork>, before: Option<&NodeNetwork>) {
-        // The next agent would take an overlay that it does not know of from the containers on it.
+        // Urgent, because the next agent would remove an overlay that it does not know from the containers on it.
         let has_others = before.is_none_or(|before| before.tables.networks != network.tables.networks);
         self.queue.put(self.root.join("tables"), Content::Tables(network));
         if has_others {
@@ -269,7 +271,7 @@ impl Drop for Disk {
         self.queue.lock().closed = true;
         self.queue.changed.notify_all();
         if self.writer.take().is_some_and(|writer| writer.join().is_err()) {
-            tracing::error!("the worker's state may not be written wholly");
+            tracing::error!("the worker's state may be incompletely written");
         }
     }
 }

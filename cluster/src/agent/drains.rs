@@ -1,4 +1,5 @@
-//! Before a task is stopped: nobody sends it anything new, and what it has begun is done.
+//! Connection draining before a task is stopped: waits until no node sends it new traffic, then for its open
+//! connections to finish.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,44 +14,45 @@ use crate::executor::Controller;
 use crate::model::TaskId;
 use crate::transport::Lane;
 
-/// What was sent before every node has passed a task over is still under way: it waits in the queues of busy machines, and a
-/// datagram is not sent again.
+/// Grace period for packets sent before every node stopped routing to the task: they may be queued on busy hosts, and
+/// datagrams are not retransmitted.
 const UNDER_WAY: Duration = Duration::from_millis(100);
 /// How often a task's connections are counted.
 const COUNT: Duration = Duration::from_millis(50);
 
-/// The way to the managers, and the session in which they may be asked.
+/// The link to the managers, and the current session.
 pub(super) type Session = (Arc<dyn ManagerLink>, watch::Receiver<Option<SessionMessage>>);
 
-/// Who knows when nothing new comes any more.
+/// Waits for tasks to be drained.
 pub(super) struct Drains {
-    /// `None`: nobody is asked.
+    /// `None`: the managers are not queried.
     managers: Option<Session>,
-    /// How long it takes every node usually, where no manager can say.
+    /// The fixed delay to use if no manager can confirm.
     usually: Duration,
-    /// How long the managers are asked at most.
+    /// The timeout for the managers' confirmation.
     longest: Duration,
     clock: Arc<dyn Clock>,
 }
 
 impl Drains {
-    /// With managers who may be asked in the present session.
+    /// `managers` are queried in the current session.
     pub(super) fn new(managers: Option<Session>, usually: Duration, longest: Duration, clock: Arc<dyn Clock>) -> Self {
         Self { managers, usually, longest, clock }
     }
 
-    /// Returns when no node sends anything new to the task.
+    /// Waits until no node sends new traffic to the task.
     pub(super) async fn until_passed_over(&self, task: &TaskId) {
         match self.clock.limit(self.longest, self.ask(task)).await {
             Ok(true) => self.clock.sleep(UNDER_WAY).await,
             Ok(false) => self.clock.sleep(self.usually).await,
             Err(_) => {
-                tracing::warn!(task.id = %task, "is stopped before every node has said that it sends nothing new to it")
+                tracing::warn!(task.id = %task, "stopping the task before all nodes confirmed that they no longer \
+                         route to it")
             }
         }
     }
 
-    /// Whether the managers say so for every node.
+    /// Whether the managers confirm this for every node.
     async fn ask(&self, task: &TaskId) -> bool {
         let Some((managers, session)) = &self.managers else { return false };
         let Some(session_id) = session.borrow().as_ref().map(|session| session.session_id.clone()) else {
@@ -62,7 +64,7 @@ impl Drains {
         answer.is_ok_and(|answer| !answer.into_inner().unsure)
     }
 
-    /// Returns when the container has no connections any more that it was asked for, or after so long.
+    /// Waits until the container has no inbound connections, for at most `longest`.
     pub(super) async fn until_done(&self, controller: &dyn Controller, longest: Duration) {
         let begun = self.clock.instant();
         while self.clock.instant().saturating_duration_since(begun) < longest {

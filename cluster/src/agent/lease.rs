@@ -1,13 +1,13 @@
-//! How long this node may run tasks of which there is never more than one (`--single`): it stops them when no leader has
-//! answered it for a while, and the managers start another only after that is surely over.
+//! The fencing lease for `--single` tasks, which must never run twice: this node stops them when no leader has answered
+//! for a while, and the managers start a replacement only after the lease has certainly expired.
 //!
-//! **It counts from the sending of the last heartbeat that was answered:** no leader can have given the node up before that.
-//! The time goes on while the agent is away, and the next agent goes by it.
+//! **The lease starts when the last acknowledged heartbeat was sent:** no leader can have given up on the node before
+//! that. It keeps running while the agent is down, and the next agent honours it.
 //!
-//! **The container knows, too:** its shim stops it a little later than the agent would, in case there is none any more.
+//! **The shim enforces it too:** it stops the container slightly later than the agent would, in case the agent is gone.
 //!
-//! **Two clocks count, and the first that is over:** the time that passes stands still while the machine sleeps, and the wall
-//! clock can be set back.
+//! **It expires by whichever of two clocks is first:** the monotonic clock stops while the host is suspended, and the
+//! wall clock can be set back.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use tokio::sync::watch;
 
 use crate::env::Clock;
 
-/// So long at most after the machine has woken, the end is noticed.
+/// The maximum delay before expiry is noticed after the host resumes.
 const STEP: Duration = Duration::from_secs(1);
 
-/// A moment by both clocks.
+/// A point in time on both the monotonic and the wall clock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Moment {
     passed: Instant,
@@ -38,7 +38,7 @@ impl Moment {
     }
 }
 
-/// The time that is left to such tasks.
+/// The lease for this node's `--single` tasks.
 #[derive(Debug)]
 pub(super) struct Lease {
     clock: Arc<dyn Clock>,
@@ -49,8 +49,8 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Goes on with what the agent before had: until when, in nanoseconds since the epoch. A node that had none begins with a
-    /// whole one.
+    /// Resumes the previous agent's lease, given its expiry in nanoseconds since the epoch. A node that had none starts
+    /// with a full lease.
     pub(super) fn resumed(clock: Arc<dyn Clock>, length: Duration, until_ns: Option<i64>) -> Self {
         let left =
             until_ns.map(|until| Duration::from_nanos(until.saturating_sub(clock.now_ns()).max(0).unsigned_abs()));
@@ -58,12 +58,13 @@ impl Lease {
         Self { clock, length, until: Mutex::new(until), renewals: watch::Sender::default() }
     }
 
-    /// Now, for who is about to ask a leader.
+    /// The current time, to be taken just before sending a heartbeat.
     pub(super) fn moment(&self) -> Moment {
         Moment::now(self.clock.as_ref())
     }
 
-    /// A leader has answered what was sent at `sent`. Returns until when the lease is now, in nanoseconds since the epoch.
+    /// Renews the lease after a leader answered the heartbeat sent at `sent`. Returns the new expiry, in nanoseconds
+    /// since the epoch.
     pub(super) fn renew(&self, sent: Moment) -> i64 {
         *self.until.lock().unwrap_or_else(PoisonError::into_inner) = sent.after(self.length);
         self.renewals.send_modify(|renewals| *renewals += 1);
@@ -75,19 +76,19 @@ impl Lease {
         self.renewals.subscribe()
     }
 
-    /// How long a container may run if this agent, which stops it before, is no more.
+    /// How long a container may still run if this agent, which would stop it earlier, dies.
     pub(super) fn left_without_agent(&self) -> Duration {
         self.left() + self.length / 8
     }
 
-    /// How long it still is; nothing when it is over.
+    /// The time remaining; zero once expired.
     pub(super) fn left(&self) -> Duration {
         let until = *self.until.lock().unwrap_or_else(PoisonError::into_inner);
         let wall_ns = until.wall_ns.saturating_sub(self.clock.now_ns()).max(0);
         until.passed.saturating_duration_since(self.clock.instant()).min(Duration::from_nanos(wall_ns.unsigned_abs()))
     }
 
-    /// Returns when it is over.
+    /// Waits until the lease expires.
     pub(super) async fn over(&self) {
         loop {
             let left = self.left();
@@ -98,7 +99,7 @@ impl Lease {
         }
     }
 
-    /// So often at least a leader has to be asked.
+    /// The maximum interval between heartbeats.
     pub(super) fn period(&self) -> Duration {
         self.length / 4
     }

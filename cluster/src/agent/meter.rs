@@ -1,4 +1,4 @@
-//! What tasks use between two looks, for services that follow their load and for who looks at it.
+//! Samples the resource usage of tasks, for autoscaling and usage displays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use crate::env::Clock;
 use crate::executor::Executor;
 use crate::model::TaskId;
 
-/// Whoever is to be told waits no longer for it.
+/// How long a report waits for the samples.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Tasks that are read at once: of a machine that has too much to do, those are told that could be read.
+/// Tasks sampled per batch: an overloaded host reports the batches that finished in time.
 const PART: usize = 100;
 
-/// Remembers what was read last: processors are told by the time that they were used.
+/// Keeps the previous sample, because CPU usage is the difference between two readings of CPU time.
 pub(super) struct Meter {
     executor: Arc<dyn Executor>,
     local: LocalTasks,
@@ -29,7 +29,7 @@ impl Meter {
         Self { executor, local, clock, last: BTreeMap::new() }
     }
 
-    /// What these tasks have used since they were asked for last; nothing of those that are asked for the first time.
+    /// The usage of these tasks since their previous sample. Tasks sampled for the first time are omitted.
     pub(super) async fn read(&mut self, tasks: &[String]) -> Vec<TaskUsage> {
         let asked: BTreeSet<&str> = tasks.iter().map(String::as_str).collect();
         self.last.retain(|known, _| asked.contains(known.as_str()));

@@ -1,8 +1,8 @@
 //! The worker in every node: takes assignments from the leader's dispatcher, carries them out through an
 //! [`Executor`], and reports.
 //!
-//! **Containers need neither the agent nor a manager:** what is assigned is on disk, a new agent adopts what runs,
-//! and a worker without managers goes on as it was told last.
+//! **Containers need neither the agent nor a manager:** assignments are stored on disk, a new agent adopts running
+//! containers, and a worker without managers continues with its last assignments.
 
 pub(crate) mod assigned;
 mod disk;
@@ -45,7 +45,7 @@ use worker::Worker;
 
 /// Pause between the end of load balancing to a task and its stop signal.
 pub(crate) const DRAIN_DEFAULT: Duration = Duration::from_millis(500);
-/// A session that is lost for so many milliseconds (before they are scaled) is told to the user.
+/// A session lost for this many milliseconds (before scaling) is reported to the user.
 const TROUBLE_MS: u64 = 15_000;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
@@ -55,19 +55,19 @@ const BACKOFF_MAX: Duration = Duration::from_secs(8);
 #[error("no connection to a manager: {0}")]
 pub(crate) struct ConnectError(pub String);
 
-/// The agent's way to the managers.
+/// The agent's connection to the managers.
 #[async_trait]
 pub(crate) trait ManagerLink: Send + Sync + 'static {
-    /// A channel to some manager, which passes on to the leader.
+    /// A channel to any manager, which forwards to the leader.
     async fn channel(&self, lane: Lane) -> Result<Channel, ConnectError>;
 
-    /// The channel given last did not work: give another next time.
+    /// Reports that the last channel failed, so that the next call returns another.
     fn failed(&self);
 
     /// Looks for a manager that answers, for the next session.
     async fn find(&self) {}
 
-    /// Whether another manager than the one in use is to pass this session on, and does.
+    /// Whether a preferred manager, other than the one in use, is ready to forward this session.
     async fn has_better(&self, _session: &str) -> bool {
         false
     }
@@ -102,11 +102,11 @@ pub(crate) struct AgentConfig {
     pub node_id: NodeId,
     /// A directory of its own (ROOT/swarm/worker), made if missing.
     pub state_dir: PathBuf,
-    /// A directory beside what containers have in memory (RUN_ROOT/swarm), in which it looks for room.
+    /// A directory on the same filesystem as the containers' in-memory state (RUN_ROOT/swarm), probed for free space.
     pub run_dir: PathBuf,
-    /// The machine.
+    /// Runs tasks on this host.
     pub executor: Arc<dyn Executor>,
-    /// The way to the managers.
+    /// The connection to the managers.
     pub managers: Arc<dyn ManagerLink>,
     /// Address to which the other nodes send VXLAN to us.
     pub data_path_addr: String,
@@ -115,15 +115,15 @@ pub(crate) struct AgentConfig {
     pub session: watch::Sender<Option<SessionMessage>>,
     /// Pause between the end of load balancing to a task and its stop signal ([`DRAIN_DEFAULT`]).
     pub drain: Duration,
-    /// Whose certificate the node has and whom it trusts; a session begins anew when that changes.
+    /// The issuer of the node's certificate, and the roots it trusts; a change restarts the session.
     pub authority: watch::Sender<NodeAuthority>,
-    /// Says why the node has been without a session for some time, while it is.
+    /// Publishes why the node has had no session for some time, while that lasts.
     pub trouble: watch::Sender<Option<String>>,
-    /// Says why the node cannot write, as the leader is told; empty while it can.
+    /// Publishes why the node cannot write to disk, as reported to the leader; empty while it can.
     pub disk_trouble: watch::Sender<String>,
     /// Time limits of calls to the managers.
     pub timing: Timing,
-    /// Time and chance.
+    /// The clock and the random number generator.
     pub surroundings: Surroundings,
 }
 
@@ -157,7 +157,7 @@ impl Agent {
         Ok(())
     }
 
-    /// One session after the other; never returns.
+    /// Reconnects with exponential backoff whenever the session ends; never returns.
     async fn keep_session(&self, worker: &mut Worker) {
         let clock = self.config.surroundings.clock.clone();
         let mut backoff = BACKOFF_MIN;
@@ -174,7 +174,7 @@ impl Agent {
                 backoff = BACKOFF_MIN;
                 lost_at = None;
             }
-            // An election is over before that.
+            // The threshold is longer than an election takes.
             let lost = clock.instant().saturating_duration_since(*lost_at.get_or_insert_with(|| clock.instant()));
             if error.is_shut_out() || lost >= self.config.timing.scale(TROUBLE_MS) {
                 self.config.trouble.send_replace(Some(format!("no session with a manager: {error}")));
@@ -186,7 +186,7 @@ impl Agent {
                     self.config.managers.failed();
                 }
             }
-            // Not all at the same time, after a manager that all of them used was lost.
+            // Jitter, so that the agents of a lost manager do not all reconnect at once.
             let pause = backoff.mul_f64(self.config.surroundings.chance.within(0.5..1.0));
             backoff = (backoff * 2).min(BACKOFF_MAX);
             clock.sleep(pause).await;

@@ -1,4 +1,4 @@
-//! Brings the node's data plane to the newest tables, one call of the executor at a time.
+//! Reconciles the node's data plane with the latest network tables, one executor call at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,56 +14,56 @@ use crate::executor::{Configured, Executor, NodeNetwork};
 use crate::model::NetworkId;
 use crate::traces::{TRACED, traced};
 
-/// So long after one change, others are collected. One that comes later is made at once.
+/// Debounce window after a change. A change that arrives later is applied at once.
 const SETTLE: Duration = Duration::from_millis(30);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// The data plane is looked through so often, whatever changes between: what somebody else broke is repaired.
+/// Interval of the full resync, regardless of changes in between. It repairs outside changes to the data plane.
 const REPAIR: Duration = Duration::from_secs(10);
 
-/// What the node's data plane is like now.
+/// The current state of the node's data plane.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Carried {
-    /// Ids of the networks that the node carries.
+    /// IDs of the networks configured on the node.
     pub networks: BTreeSet<NetworkId>,
-    /// Those that it should carry and does not, and why.
+    /// The networks that should be configured but are not, and why.
     pub missing: BTreeMap<NetworkId, String>,
-    /// Why nothing could be changed when that was tried last.
+    /// Why the last attempt could not change anything.
     pub trouble: Option<String>,
-    /// The newest set of assignments of which everything is as it says, but for what keeps failing.
+    /// The latest assignment set that is fully applied, apart from persistent failures.
     pub applied: Option<Set>,
 }
 
 /// Names a set of assignments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Set {
-    /// In which it came.
+    /// The session in which it arrived.
     pub session_id: String,
-    /// Its name there.
+    /// Its name within that session.
     pub name: String,
 }
 
-/// What the node is to carry.
+/// The desired network state of the node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Wanted {
     pub network: Arc<NodeNetwork>,
-    /// Where that is from; `None`: from what the worker remembers.
+    /// The assignment set that it comes from; `None` for the worker's stored state.
     pub set: Option<Set>,
 }
 
-/// When the executor is given the same once more, which has it look at everything. No change puts that off, and none waits for it
-/// that has come before.
+/// Schedules the periodic resync: passing the executor the same tables again makes it check everything. Changes do not
+/// postpone a resync, and a change that arrived earlier does not wait for it.
 #[derive(Debug, Default)]
 struct Looks {
     given: Option<Wanted>,
-    /// Of the next look; `None` during one.
+    /// When the next resync is due; `None` during one.
     due: Option<Instant>,
-    /// A change has ended after that time.
+    /// A change finished after that time.
     is_overdue: bool,
 }
 
 impl Looks {
-    /// What the executor is given in this turn.
+    /// The state to pass to the executor in this iteration.
     fn next(&mut self, newest: impl FnOnce() -> Option<Wanted>) -> Option<Wanted> {
         let next = if std::mem::take(&mut self.is_overdue) { self.given.clone() } else { newest() };
         let is_same = self.given.iter().zip(&next).all(|(given, next)| Arc::ptr_eq(&given.network, &next.network));
@@ -74,7 +74,7 @@ impl Looks {
         next
     }
 
-    /// How long it is from the end of a turn to the next look.
+    /// The time from the end of an iteration to the next resync.
     fn pause(&mut self, ended: Instant) -> Duration {
         let pause = self.due.get_or_insert(ended + REPAIR).saturating_duration_since(ended);
         self.is_overdue = pause.is_zero();
@@ -82,7 +82,7 @@ impl Looks {
     }
 }
 
-/// Applies what comes in `wanted` until `stop`, and tells in `carried` what has been applied.
+/// Applies each state from `wanted` until `stop`, and publishes the result in `carried`.
 pub(super) async fn run(
     executor: Arc<dyn Executor>,
     Surroundings { clock, measures, .. }: Surroundings,
@@ -91,9 +91,9 @@ pub(super) async fn run(
     stop: CancellationToken,
 ) {
     let mut retry = RETRY_MIN;
-    // Everything was as it says when that was looked at last.
+    // The tables that were fully applied at the last check.
     let mut made: Option<Arc<NodeNetwork>> = None;
-    // What could not be done the last time.
+    // The previous attempt's error.
     let mut lasting: Option<String> = None;
     let mut looks = Looks::default();
     loop {
@@ -102,11 +102,11 @@ pub(super) async fn run(
         let is_made = |newest: &Wanted| made.as_ref().is_some_and(|made| Arc::ptr_eq(made, &newest.network));
         let is_news = newest.as_ref().is_some_and(|newest| !is_made(newest));
         if let Some(newest) = newest.as_ref().filter(|_| is_news) {
-            // No task is to join what is about to go.
+            // No task may join a network that is about to be removed.
             let staying: BTreeSet<&NetworkId> = newest.network.tables.networks.iter().map(|it| &it.id).collect();
             carried.send_if_modified(|carried| {
                 carried.networks.retain(|id| staying.contains(id));
-                // Nobody waits for a network to go.
+                // Do not notify: no task waits for a network's removal.
                 false
             });
         }
@@ -124,7 +124,8 @@ pub(super) async fn run(
                     }
                     let present = network.tables.networks.iter().filter(|n| !missing.contains_key(&n.id));
                     let networks = present.map(|n| n.id.clone()).collect();
-                    // Whoever waits for this node before he stops a task waits in vain for what trying again did not help.
+                    // If a retry fails the same way, count the set as applied: a task drain that waits for this node
+                    // would otherwise wait in vain.
                     let is_applied = trouble.is_none() || trouble == lasting;
                     let now = Carried { networks, missing, trouble: None, applied: set };
                     carried.send_if_modified(|carried| {
@@ -154,7 +155,7 @@ pub(super) async fn run(
         tokio::select! {
             () = stop.cancelled() => return,
             () = clock.sleep(pause) => continue,
-            // What has come is left for the turn after the look.
+            // A pending change is left for the iteration after the resync.
             changed = wanted.changed(), if !looks.is_overdue => if changed.is_err() { return },
         }
         if let Some(rest) = SETTLE.checked_sub(clock.instant().saturating_duration_since(ended)) {
@@ -163,7 +164,7 @@ pub(super) async fn run(
     }
 }
 
-/// Of looks at what is there already nobody is told, as there is one every few seconds.
+/// Resyncs are not traced, as there is one every few seconds.
 fn span(is_news: bool) -> Span {
     match is_news {
         true => tracing::info_span!(target: TRACED, "networks", error = Empty),

@@ -1,5 +1,5 @@
-//! Output of this node's containers: hears which is asked for, and sends what there is. By the same way it hears of
-//! tunnels.
+//! Publishes the logs of this node's containers: listens for log subscriptions from the leader, and streams the output.
+//! Tunnel requests arrive on the same stream.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ use crate::model::{LogAnswer, LogOptions, LogOrder, NodeId, TaskId, TaskLine};
 const RETRY: Duration = Duration::from_secs(1);
 /// Lines in one message.
 const CHUNK: usize = 64;
-/// Messages on their way to the leader; a container's reader waits when it is slow.
+/// Messages queued for the leader; when it is slow, the log readers wait.
 const DEPTH: usize = 8;
 
 struct Publisher {
@@ -63,7 +63,7 @@ pub(super) async fn run(config: &AgentConfig, channel: Channel, tasks: LocalTask
 async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
     let mut client = publisher.client.clone();
     let mut subscriptions = client.listen_subscriptions(ListenSubscriptionsRequest {}).await?.into_inner();
-    // Dropped with this function, and with them all that is being sent.
+    // Dropped on return, which aborts all transfers.
     let mut sending = JoinSet::new();
     let mut open: BTreeMap<String, CancellationToken> = BTreeMap::new();
     while let Some(order) = subscriptions.message().await? {
@@ -97,7 +97,7 @@ async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
                     let (managers, clock) = (&*publisher.managers, &*publisher.clock);
                     let opened = tunnel::open(&*publisher.executor, container, end.as_ref()).await;
                     if let Err(status) = tunnel::serve(managers, clock, opened, id.clone()).await {
-                        tracing::debug!(error = %status.message(), "nobody takes the tunnel");
+                        tracing::debug!(error = %status.message(), "cannot hand the tunnel to a manager");
                     }
                     id
                 };
@@ -112,7 +112,7 @@ async fn publish(publisher: &Publisher, id: &str, task_ids: &[TaskId], options: 
     let (sender, receiver) = mpsc::channel(DEPTH);
     let mut client = publisher.client.clone();
     let mut sending = std::pin::pin!(client.publish_logs(ReceiverStream::new(receiver)));
-    // Whoever does not take it any more ends the reading, also where nothing comes that could not be sent.
+    // Stop reading as soon as the leader ends the call, even if the containers print nothing more.
     let sent = tokio::select! {
         sent = &mut sending => sent,
         () = read(publisher, id, task_ids, options, sender) => sending.await,
@@ -124,7 +124,7 @@ async fn publish(publisher: &Publisher, id: &str, task_ids: &[TaskId], options: 
 
 type Lines = BoxStream<'static, Result<TaskLine, ExecutorError>>;
 
-/// The lines of several tasks in order of time. Each of them comes to an end.
+/// Merges the lines of several tasks by timestamp. Every stream must be finite.
 fn in_order(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, ExecutorError>> + Send {
     let streams: Vec<_> = streams.into_iter().map(StreamExt::peekable).collect();
     stream::unfold(streams, async |mut streams| {
@@ -132,7 +132,7 @@ fn in_order(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, Executor
         for (index, stream) in streams.iter_mut().enumerate() {
             let time = match Pin::new(stream).peek().await {
                 Some(Ok(line)) => line.line.timestamp_ns,
-                // What cannot be read is said at once.
+                // Report a read error first.
                 Some(Err(_)) => i64::MIN,
                 None => continue,
             };
@@ -178,6 +178,6 @@ async fn read(
             return;
         }
     }
-    // The call has ended if nobody takes it.
+    // A failed send means that the call has ended.
     let _ = sender.send(answer(Vec::new(), Some(error))).await;
 }

@@ -1,4 +1,4 @@
-//! Keeps the newest status of each task until a leader has taken it.
+//! Buffers the latest status of each task until a leader has acknowledged it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -38,13 +38,13 @@ impl Reporter {
         self.with(|tasks| tasks.remove(task_id));
     }
 
-    /// A new session may be with a leader that missed what its predecessor took.
+    /// Marks all statuses unacknowledged: a new session's leader may have missed what its predecessor acknowledged.
     pub(super) fn send_all_again(&self) {
         self.with(|tasks| tasks.values_mut().for_each(|entry| entry.taken = false));
         self.arrived.notify_one();
     }
 
-    /// What the leader has not taken yet.
+    /// The statuses that the leader has not acknowledged yet.
     pub(super) fn waiting(&self) -> Vec<(TaskId, TaskStatus)> {
         self.with(|tasks| {
             let waiting = tasks.iter().filter(|(_, entry)| !entry.taken);
@@ -52,14 +52,14 @@ impl Reporter {
         })
     }
 
-    /// Returns when no task is being started. Until then there is more to tell soon.
+    /// Waits until no task is starting. Until then, more statuses will follow soon.
     pub(super) async fn settled(&self) {
         while self.with(|tasks| tasks.values().any(|entry| entry.status.state == TaskState::Starting)) {
             self.arrived.notified().await;
         }
     }
 
-    /// The leader took these.
+    /// Marks these statuses as acknowledged by the leader.
     pub(super) fn taken(&self, reports: &[(TaskId, TaskStatus)]) {
         self.with(|tasks| {
             for (id, status) in reports {
@@ -71,7 +71,7 @@ impl Reporter {
         self.took.notify_waiters();
     }
 
-    /// Returns when the leader has taken the newest status of the task.
+    /// Waits until the leader has acknowledged the task's latest status.
     pub(super) async fn delivered(&self, task_id: &str) {
         loop {
             let took = self.took.notified();

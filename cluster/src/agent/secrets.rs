@@ -1,5 +1,6 @@
-//! The secrets and configs of this node's tasks, and what their images are pulled with. **In memory only:** after a restart of
-//! the agent they come again from the managers, and until then no task that needs one is started; what runs has its own.
+//! The secrets, configs and registry credentials of this node's tasks. **In memory only:** after an agent restart the
+//! managers send them again, and until then no task that needs one is started; running containers have their own
+//! copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use crate::model::{AssignedBlob, BlobKind, ContainerSpec, blob_references};
 #[derive(Debug, Clone, Default)]
 pub(super) struct Blobs(BTreeMap<(String, u64), Arc<AssignedBlob>>);
 
-/// It was assigned with the task, and comes in a moment, if it still exists.
+/// A secret or config has not arrived yet. It was assigned with the task, so it will shortly, if it still exists.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} {name} has not reached this node yet")]
 pub(super) struct Missing {
@@ -19,7 +20,7 @@ pub(super) struct Missing {
 }
 
 impl Blobs {
-    /// Has these and no others; false if that is so already.
+    /// Replaces the contents; returns false if nothing changed.
     pub(super) fn replace<'a>(&mut self, wanted: impl Iterator<Item = &'a Arc<AssignedBlob>>) -> bool {
         let wanted: BTreeMap<_, _> = wanted.map(|blob| ((blob.id.clone(), blob.version), blob.clone())).collect();
         let numbers = |blobs: &BTreeMap<_, Arc<AssignedBlob>>| -> Vec<_> {
@@ -30,24 +31,24 @@ impl Blobs {
         differs
     }
 
-    /// What the image of a container is pulled with: docker's `X-Registry-Auth`, or nothing.
+    /// The registry credentials for a container's image: Docker's `X-Registry-Auth`, or empty.
     ///
     /// # Errors
-    /// It is not here.
+    /// They have not arrived yet.
     pub(super) fn login(&self, container: &ContainerSpec) -> Result<String, Missing> {
         let id = &container.registry_login;
         if id.is_empty() {
-            // As older releases have it.
+            // Older releases store them in the spec.
             return Ok(container.registry_auth.clone());
         }
         let found = self.0.get(&(id.clone(), 0)).map(|login| String::from_utf8_lossy(&login.data).into_owned());
         found.ok_or_else(|| Missing { kind: BlobKind::Login, name: id.clone() })
     }
 
-    /// All that a container finds as files, in the order of [`blob_references`].
+    /// The secrets and configs that a container mounts, in the order of [`blob_references`].
     ///
     /// # Errors
-    /// The first that is not here.
+    /// The first one that has not arrived yet.
     pub(super) fn of(&self, container: &ContainerSpec) -> Result<Vec<Arc<AssignedBlob>>, Missing> {
         let found = blob_references(container).map(|(kind, reference)| {
             let found = self.0.get(&(reference.blob_id.clone(), reference.version));

@@ -1,5 +1,5 @@
-//! One session with the leader: registered, heart beating, assignments coming in, statuses going out. Ends with the
-//! first of these that fails; the agent then makes another.
+//! An agent's session with the leader's dispatcher: registration, heartbeats, incoming assignments and outgoing status
+//! reports. It ends when any of these fails; the agent then opens a new one.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -30,22 +30,23 @@ use crate::transport::Lane;
 
 /// Tables of a large swarm come in one message.
 const MESSAGE_MAX: usize = 64 << 20;
-/// The machine is looked at so often for changes that the managers should know.
+/// How often the host is polled for changes to the node description.
 const DESCRIBE: Duration = Duration::from_secs(20);
-/// Whether another manager is to pass the session on is asked so often, more or less: not by all nodes at the same time.
+/// Mean interval between checks for a better manager to relay the session. Jittered, so that nodes do not all check at
+/// once.
 const MOVE: Duration = Duration::from_secs(300);
-/// Longest wait for an answer, milliseconds before they are scaled.
+/// Response timeout, in milliseconds before scaling.
 const ANSWER_MS: u64 = 5000;
-/// Longest wait until a report is committed, milliseconds before they are scaled. A leader that has much to commit answers
-/// late, and would have more if its nodes began anew; one that is gone misses the heartbeats before.
+/// Timeout for a status report to be committed, in milliseconds before scaling. A busy leader responds late, and new
+/// sessions would add to its load; a dead leader is detected earlier by the heartbeats.
 const COMMITTED_MS: u64 = 30_000;
-/// Longest wait for the answer to the last heartbeat, milliseconds before they are scaled.
+/// Response timeout of the last heartbeat, in milliseconds before scaling.
 const FAREWELL_MS: u64 = 300;
 /// A heartbeat is not sent more often, whatever the managers say.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 /// From one report to the next while tasks are being started. The end of the last start is told at once.
 const REPORT_PAUSE: Duration = Duration::from_millis(50);
-/// A heartbeat waits no longer for what is to be told with it.
+/// Longest time a heartbeat waits for the network report that it carries.
 const REPORT_PATIENCE: Duration = Duration::from_secs(1);
 /// Statuses in one call.
 const REPORT_MAX: usize = 200;
@@ -68,7 +69,7 @@ pub(super) enum SessionError {
     /// Increments were lost.
     #[error(transparent)]
     OutOfSequence(#[from] super::assigned::OutOfSequence),
-    /// The machine is not what was registered: register again.
+    /// The node description differs from the registered one: register again.
     #[error("the node's description has changed")]
     Described,
     /// Another manager is to pass the session on.
@@ -77,7 +78,7 @@ pub(super) enum SessionError {
 }
 
 impl SessionError {
-    /// Whether this node is not let in, as after its removal: no election mends that.
+    /// Whether the node is denied access, as after its removal. An election does not fix that.
     pub(super) fn is_shut_out(&self) -> bool {
         matches!(self, Self::Refused(status) if crate::error::kind_of(status) == ErrorKind::Forbidden)
     }
@@ -236,8 +237,8 @@ async fn heartbeat(
     }
 }
 
-/// Tells the leader what the tasks here use, whenever somebody looks at it. No session ends where that fails: whoever looks
-/// sees that it is missing.
+/// Reports the resource usage of local tasks to the leader while a client watches it. A failure does not end the
+/// session: the client sees that the data is missing.
 async fn tell_usage(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
@@ -256,15 +257,15 @@ async fn tell_usage(
             }
             let tasks: Vec<String> = local.all().iter().map(|task| task.id.to_string()).collect();
             let request = TellUsageRequest { session_id: session_id.to_owned(), usage: meter.read(&tasks).await };
-            if let Err(error) = limited(config, "what tasks use", client.tell_usage(request)).await {
-                tracing::debug!(%error, "nobody was told what tasks use");
+            if let Err(error) = limited(config, "a usage report", client.tell_usage(request)).await {
+                tracing::debug!(%error, "cannot report task resource usage");
             }
             clock.sleep(pause).await;
         }
     }
 }
 
-/// Tells the leader that this agent stops to start again: who only is replaced by a newer release keeps its tasks.
+/// Notifies the leader that this agent is restarting, so that the node keeps its tasks during an upgrade.
 pub(super) async fn say_returning(config: &AgentConfig) {
     let Some(session_id) = config.session.borrow().as_ref().map(|session| session.session_id.clone()) else { return };
     let told = async {
@@ -302,7 +303,7 @@ async fn report(
     }
 }
 
-/// Tells the leader what of its assignments the node's networks are like: others wait for it.
+/// Acknowledges to the leader which assignment set the node's networks have applied: other nodes wait for it.
 async fn acknowledge(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
@@ -314,7 +315,7 @@ async fn acknowledge(
         let applied = carried.borrow_and_update().applied.clone();
         if let Some(set) = applied.filter(|set| set.session_id == session_id && told.as_ref() != Some(&set.name)) {
             let request = AppliedRequest { session_id: session_id.to_owned(), set: set.name.clone() };
-            match limited(config, "what was applied", client.applied(request)).await {
+            match limited(config, "an acknowledgement of assignments", client.applied(request)).await {
                 Ok(_) => told = Some(set.name),
                 // A leader of an earlier release does not ask for it.
                 Err(SessionError::Refused(status)) if status.code() == Code::Unimplemented => break,
@@ -332,7 +333,8 @@ fn written((id, status): &(TaskId, TaskStatus)) -> TaskStatusUpdate {
     TaskStatusUpdate { task_id: id.to_string(), status: Some(status.clone().into()) }
 }
 
-/// Returns when another manager is to pass the session on. Who is in one of the node's containers then is not thrown out.
+/// Returns when another manager should relay the session. Never while a tunnel is open, so that clients attached to a
+/// container are not disconnected.
 async fn watch_managers(
     managers: &dyn ManagerLink,
     Surroundings { clock, chance, .. }: &Surroundings,

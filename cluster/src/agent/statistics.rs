@@ -1,4 +1,4 @@
-//! What the containers of each service use on this node, for who scrapes its agent.
+//! Per-service container resource usage on this node, for the agent's metrics endpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use crate::executor::{Executor, Usage};
 use crate::metrics::ServiceUsage;
 use crate::model::{Task, TaskId};
 
-/// They are looked at so often, however often somebody scrapes: that costs him no look at a thousand containers.
+/// Sampling interval, independent of scrapes, so that a scrape does not have to read a thousand containers.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Looks at them again and again, if anybody asks for it.
+/// Samples usage periodically, if container metrics are enabled.
 pub(super) async fn run(
     executor: Arc<dyn Executor>,
     local: LocalTasks,
@@ -33,7 +33,7 @@ pub(super) async fn run(
 /// Adds up what containers have used, so that a service's part does not shrink when one of them goes.
 #[derive(Debug, Default)]
 struct Tally {
-    /// `None` before the first look.
+    /// `None` before the first sample.
     last: Option<BTreeMap<TaskId, Usage>>,
     services: BTreeMap<String, ServiceUsage>,
 }
@@ -44,7 +44,7 @@ impl Tally {
         let last = self.last.take();
         let mut services: BTreeMap<String, ServiceUsage> = BTreeMap::new();
         for (task, usage) in found {
-            // What was used before the first look is no news: told as such, it would be a peak after each start of the agent.
+            // Usage from before the first sample is not counted: it would show as a spike after each agent start.
             let before = last.as_ref().map_or(*usage, |last| last.get(&task.id).copied().unwrap_or_default());
             let name = &task.service_annotations.name;
             let service = services.entry(name.clone()).or_insert_with(|| {

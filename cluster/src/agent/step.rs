@@ -1,4 +1,4 @@
-//! The next thing to do for a task, from what is wanted, what was reached and what is observed. Pure.
+//! The task state machine: a pure function from desired state, current state and observed container to the next action.
 
 use crate::executor::Observed;
 use crate::model::{ContainerStatus, PortStatus, Task, TaskState, TaskStatus};
@@ -12,7 +12,7 @@ pub(crate) enum Action {
     Prepare,
     /// Start the container.
     Start,
-    /// Run in it what its service wants to be run then.
+    /// Run the service's `post_start` hooks in the container.
     PostStart,
     /// Stop the container, then look again; `drain` when it may have connections.
     Stop {
@@ -124,8 +124,8 @@ pub(crate) fn advance(
     Some(next)
 }
 
-/// The status of a task that starts, with its container once that runs: some wait for no more, and not for its health
-/// check.
+/// The status of a starting task, with its container once that runs: some clients wait only for that, not for the
+/// health check.
 pub(crate) fn starting_up(task: &Task, observed: &Observed) -> Option<TaskStatus> {
     let is_told = task.status.container.as_ref().is_some_and(|told| told.pid == observed.container.pid);
     let is_news = task.state() == TaskState::Starting && observed.running && !is_told;

@@ -1,5 +1,5 @@
-//! One task on this node: does what [`step`] says until the task is over, and removes its container when it is no
-//! longer assigned. Cancelled, it leaves everything as it is; the next agent goes on.
+//! The task manager: runs the actions that [`step`] returns until the task ends, and removes its container once it is
+//! unassigned. Cancellation leaves everything in place for the next agent to resume.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::field::Empty;
 
-/// How the reason goes on why a task has not taken over what it should, if that is secrets or configs.
+/// Prefix of the reason why an in-place update failed, when secrets or configs are the cause.
 const FILES: &str = "its files: ";
 use super::disk::Disk;
 use super::drains::Drains;
@@ -26,7 +26,7 @@ use crate::traces::{TRACED, traced};
 
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// A container is looked at so often at least, should a notice of its change be missed.
+/// Longest time between two polls of a container, in case a change notification is missed.
 const LOOK: Duration = Duration::from_secs(10);
 
 /// An unhealthy task is stopped even if no manager takes the report that it will be.
@@ -38,10 +38,10 @@ const TOLD_MAX: Duration = Duration::from_secs(2);
 /// An executor that claims a change which cannot be seen must not make this a busy loop.
 const BREATH: Duration = Duration::from_millis(10);
 
-/// Why a task was stopped that may run only once.
-const ALONE: &str = "stopped: no manager was heard of, and another task may have taken its place";
+/// Status error of a single-instance task that was stopped because its lease expired.
+const ALONE: &str = "stopped: no manager was reachable, and another task may have taken its place";
 
-/// What is said of a task that is held up by what its service has to run once it has started: that may take as long as it likes.
+/// Status error of a task whose `post_start` hooks are still running. They have no timeout.
 const HELD_UP: &str = "its post_start hooks have not ended yet";
 
 /// What the managers want of a task.
@@ -55,17 +55,17 @@ pub(super) enum Wanted {
 
 /// What all tasks of a node share.
 pub(super) struct Shared {
-    /// The worker's memory.
+    /// The worker's persistent state.
     pub disk: Disk,
-    /// How long tasks that are the only ones may run.
+    /// How long single-instance tasks may keep running.
     pub lease: Lease,
-    /// The way to the leader.
+    /// Queues status reports for the leader.
     pub reporter: Reporter,
     /// Networks that are ready.
     pub carried: watch::Receiver<Carried>,
     /// Secrets and configs that are here.
     pub blobs: watch::Receiver<Blobs>,
-    /// Who knows when a task gets nothing new any more.
+    /// Tracks when a task stops receiving new connections.
     pub drains: Drains,
     /// Time.
     pub clock: Arc<dyn Clock>,
@@ -84,17 +84,18 @@ pub(super) struct TaskManager {
     retry: Duration,
     /// This agent has had its container started.
     was_started: bool,
-    /// Its container has what can be changed of it, as the managers want it.
+    /// The container's updatable settings match the assignment.
     adjusted: bool,
-    /// That was done before its networks were carried, as by an agent that has just started: its ports of the mesh were left out.
+    /// The container was updated before its networks were ready, as after an agent start, so its routing mesh ports
+    /// were left out.
     adjusted_early: bool,
-    /// It is being stopped because no leader answered. That is carried through, whoever answers meanwhile: a container that
-    /// was told to stop has not ended by itself.
+    /// The task is being stopped because no leader responded. The stop completes even if one responds meanwhile: a
+    /// container that was asked to stop has not exited by itself.
     is_let_go: bool,
-    /// How often the lease had been renewed when the container was told of it.
+    /// The lease's renewal count when it was last forwarded to the container.
     leased: Option<u64>,
     renewals: watch::Receiver<u64>,
-    /// That was said to the log.
+    /// A rejected lease update has been logged.
     is_lease_refused: bool,
 }
 
@@ -140,7 +141,7 @@ impl TaskManager {
         }
     }
 
-    /// The managers' word on everything but the status; there the greater state counts.
+    /// Takes everything but the status from the assignment; of the two statuses, the later state wins.
     fn adopt(&mut self, wanted: &Task) {
         let own = self.task.status.clone();
         let differs = self.task.spec != wanted.spec || self.task.endpoint != wanted.endpoint;
@@ -178,7 +179,7 @@ impl TaskManager {
         };
         let observed = match observed {
             Ok(observed) => observed,
-            Err(error) => return self.pause("cannot look at the container", &error).await,
+            Err(error) => return self.pause("cannot inspect the container", &error).await,
         };
         if observed.exists && self.task.is_wanted() && !self.adjusted {
             self.adjust().await;
@@ -216,7 +217,8 @@ impl TaskManager {
                     self.wait(true).await
                 }
                 Err(error) => {
-                    // Whichever versions it is to have next, they are handed over, and this is told no more.
+                    // Forget the versions, so that the next ones are delivered whichever they are, which clears this
+                    // error.
                     self.given = None;
                     self.hand_on_lease().await;
                     self.pause("secrets and configs cannot be changed", &format!("{NOT_ADJUSTED}{FILES}{error}")).await
@@ -231,12 +233,12 @@ impl TaskManager {
         }
     }
 
-    /// A container that nobody has tried to start has nothing to show, and a prune takes it for one that waits for its turn.
-    /// One that is not seen may still be in the making.
+    /// Removes a container that was never started: it has no output, and a prune would take it for one that is about to
+    /// start. One that is not observed may still be being created.
     async fn remove_unused(&self, observed: &Observed) {
         let is_used = self.task.has_started() || observed.started || observed.error.is_some();
         if !is_used && let Err(error) = self.controller.remove().await {
-            tracing::warn!(%error, "the container stays as long as its task");
+            tracing::warn!(%error, "cannot remove the unused container; it stays until its task is removed");
         }
     }
 
@@ -245,7 +247,7 @@ impl TaskManager {
         self.task.spec.single.then(|| self.shared.lease.left())
     }
 
-    /// Has the container know how long it may run: if this agent dies, nobody else stops it.
+    /// Forwards the remaining lease time to the container's shim: if this agent dies, nothing else would stop it.
     async fn hand_on_lease(&mut self) {
         let renewals = *self.renewals.borrow_and_update();
         if self.lease_left().is_none_or(|left| left.is_zero()) || self.leased == Some(renewals) {
@@ -264,13 +266,14 @@ impl TaskManager {
             }
             // A shim of an earlier release never learns it, and is asked again at every renewal.
             Err(error) if !std::mem::replace(&mut self.is_lease_refused, true) => {
-                tracing::warn!(%error, "the container does not know how long it may run without its agent");
+                tracing::warn!(%error, "cannot forward the lease to the container; it will not stop by itself if the \
+                         agent dies");
             }
             Err(_) => {}
         }
     }
 
-    /// Hands on every renewal during `work`: clients and hooks may have longer to end than a lease is.
+    /// Forwards every lease renewal during `work`: draining and hooks may take longer than one lease.
     async fn with_lease<T>(&self, work: impl Future<Output = T>) -> T {
         let mut renewals = self.renewals.clone();
         let renewing = async {
@@ -290,7 +293,7 @@ impl TaskManager {
         }
     }
 
-    /// What cannot be changed now is no reason to stop what runs: it is told, and tried again at the next look.
+    /// Updates the container in place. A failure does not stop it: it is reported, and retried at the next poll.
     async fn adjust(&mut self) {
         self.adjusted_early = !self.network_ready();
         match self.controller.adjust(&self.task).await {
@@ -301,7 +304,7 @@ impl TaskManager {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "the container cannot be changed");
+                tracing::warn!(%error, "cannot update the container in place");
                 self.tell(format!("{NOT_ADJUSTED}{error}"));
             }
         }
@@ -400,7 +403,7 @@ impl TaskManager {
         }
     }
 
-    /// What is missing was assigned with the task, and comes.
+    /// Waits for a missing secret or config, which was assigned with the task and will arrive.
     async fn wait_blobs(&mut self, missing: &Missing) -> bool {
         self.tell(missing.to_string());
         tokio::select! {
@@ -449,7 +452,7 @@ impl TaskManager {
         }
     }
 
-    /// Shows the reason, and waits a little longer each time.
+    /// Reports the error and waits with exponential backoff.
     async fn pause(&mut self, what: &str, error: &(impl Display + Sync)) -> bool {
         tracing::warn!(%error, what, "task");
         if self.state() < TaskState::Running {
@@ -467,7 +470,7 @@ impl TaskManager {
         }
     }
 
-    /// Shows why the task does not get on.
+    /// Reports why the task makes no progress.
     fn tell(&mut self, reason: String) {
         if self.task.status.err != reason {
             self.task.status.err = reason;
@@ -497,7 +500,7 @@ impl TaskManager {
         self.task.networks.iter().any(|n| !n.address.is_empty())
     }
 
-    /// Whether clients come to it by ports of the machine. On the machine's own network, nobody stands between them.
+    /// Whether clients reach it through published host ports. With host networking there is no forwarding in between.
     fn has_host_ports(&self) -> bool {
         let is_hosts = self.task.networks.iter().any(|network| network.network_id == *"host");
         !is_hosts && self.task.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Host)
@@ -516,7 +519,7 @@ impl TaskManager {
         .await
     }
 
-    /// Nobody starts another task in its place before this one's container has ended.
+    /// Stops the container before reporting failure, so that no replacement starts while it still runs.
     async fn stop_failed(&mut self, observed: &Observed, message: &str, err: String) -> bool {
         if let Err(error) = self.shut_down().await {
             return self.pause("the container does not stop", &error).await;
@@ -526,7 +529,8 @@ impl TaskManager {
         true
     }
 
-    /// Nobody but this node knows that the task is to stop: it is told, and until it is known elsewhere the task answers.
+    /// Only this node knows that the task must stop: reports it as draining, and lets it serve until the other nodes
+    /// know.
     async fn drain_first(&mut self) {
         if self.task.status.draining {
             return;
@@ -536,7 +540,7 @@ impl TaskManager {
         self.shared.reporter.report(&self.task.id, self.task.status.clone());
         let told = self.shared.reporter.delivered(&self.task.id);
         if self.shared.clock.limit(REPORTED_MAX, told).await.is_err() {
-            tracing::debug!("stopping without a manager's knowledge");
+            tracing::debug!("stopping the task before a manager has acknowledged that it drains");
         }
         self.shared.drains.until_passed_over(&self.task.id).await;
     }
@@ -546,7 +550,8 @@ impl TaskManager {
         if self.has_host_ports()
             && let Err(error) = self.controller.close_ports().await
         {
-            tracing::warn!(%error, "new clients come until the container stops");
+            tracing::warn!(%error, "cannot close the published ports; new connections arrive until the container \
+                         stops");
         }
         if self.on_overlay() {
             self.shared.drains.until_passed_over(&self.task.id).await;

@@ -1,4 +1,4 @@
-//! A task's manager with a container that only pretends.
+//! Tests of the task manager against a fake container.
 
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};

@@ -1,4 +1,4 @@
-//! This node's end of a tunnel: opens what it leads to, calls the leader, and carries the bytes.
+//! The node's end of a tunnel: opens its target, connects to the leader and copies bytes both ways.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::model::TunnelEnd;
 use crate::transport::Lane;
 use crate::tunnel::{self, DEPTH, part};
 
-/// What a program has to read the last words of a client that is gone.
+/// How long a process has to read the remaining input of a disconnected client.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Opens what a tunnel leads to. `container` is `None` if the task is not here.
@@ -45,7 +45,7 @@ pub(super) async fn open(
 /// Serves one to its end. Dropped, it is cut, and what was opened is closed.
 ///
 /// # Errors
-/// The leader cannot be reached, or nobody waits for it any more.
+/// The leader is unreachable, or the client no longer waits for the tunnel.
 pub(super) async fn serve(
     managers: &dyn ManagerLink,
     clock: &dyn Clock,
@@ -72,7 +72,7 @@ pub(super) async fn serve(
     let mut parts = answer.into_inner();
     let Ok(Opened { stream, program, .. }) = opened else {
         drop(sender);
-        // Who hangs up before the refusal was heard cuts it off.
+        // Closing the stream before the leader has read the error would drop the error.
         while parts.next().await.is_some_and(|part| part.is_ok()) {}
         return Ok(());
     };

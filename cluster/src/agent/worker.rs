@@ -1,4 +1,4 @@
-//! Turns assignments into task managers and into the network that the executor carries.
+//! The worker: reconciles assignments into task managers and into the node's network configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,7 +24,7 @@ use crate::api::SessionMessage;
 use crate::executor::{Executor, ExecutorError, NodeNetwork};
 use crate::model::{Batch, Change, DATA_PATH_PORT_DEFAULT, NetworkKey, NetworkTables, Task, TaskId};
 
-/// The tasks on this node, for whoever has to find them by id.
+/// The tasks on this node, for lookup by ID.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LocalTasks(Arc<Mutex<Local>>);
 
@@ -46,12 +46,12 @@ impl LocalTasks {
         self.lock().assigned.values().cloned().collect()
     }
 
-    /// Whether there are tasks of which there may be only one.
+    /// Whether any task is single-instance.
     pub(super) fn has_single(&self) -> bool {
         self.lock().assigned.values().any(|task| task.spec.single)
     }
 
-    /// Whether somebody here takes care of the task.
+    /// Whether a task manager on this node handles the task.
     fn is_managed(&self, id: &str) -> bool {
         let local = self.lock();
         local.assigned.contains_key(id) || local.leaving.contains(id)
@@ -85,14 +85,14 @@ pub(super) struct Worker {
     local: LocalTasks,
     /// Removes containers of unknown tasks.
     cleaner: Option<AbortHandle>,
-    /// What holds for the networks of every node, and none of them.
+    /// Cluster-wide network settings, without any networks.
     everywhere: NetworkTables,
     network_keys: Vec<NetworkKey>,
     stop: CancellationToken,
 }
 
 impl Worker {
-    /// Takes up what the worker remembers: containers are adopted and the data plane is repaired at once.
+    /// Restores the worker's persisted state: containers are adopted and the data plane is repaired at once.
     ///
     /// # Errors
     /// If the worker's directory cannot be used.
@@ -162,12 +162,12 @@ impl Worker {
         Ok(worker)
     }
 
-    /// Stops all work at once, and returns when the last of it is remembered.
+    /// Stops all work at once, and returns when the last state is persisted.
     pub(super) async fn stop(mut self) {
         self.running.shutdown().await;
     }
 
-    /// The way to the leader.
+    /// The state shared by all task managers, including the status reporter.
     pub(super) fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
@@ -177,7 +177,7 @@ impl Worker {
         &self.local
     }
 
-    /// What holds for the networks of every node.
+    /// Applies the cluster-wide network settings of a session message.
     pub(super) fn follow(&mut self, message: &SessionMessage) {
         let told = NetworkTables {
             data_path_port: if message.data_path_port == 0 { DATA_PATH_PORT_DEFAULT } else { message.data_path_port },
@@ -247,7 +247,7 @@ impl Worker {
         let tasks: BTreeMap<TaskId, Arc<Task>> =
             self.assigned.tasks().map(|task| (task.id.clone(), task.clone())).collect();
         let leaving = self.managed.keys().filter(|id| !tasks.contains_key(*id)).cloned().collect();
-        // Known before it is made: a container that nobody knows is removed.
+        // Register tasks before their containers are created: a container of an unknown task is removed.
         self.local.set(Local { assigned: tasks.clone(), leaving });
         for (id, managed) in &self.managed {
             let wanted = tasks.get(id).map_or(Wanted::Removed, |task| Wanted::Assigned(task.clone()));
@@ -278,7 +278,7 @@ impl Worker {
         self.managed.insert(task.id.clone(), Managed { wanted, task: handle });
     }
 
-    /// Containers of tasks that nobody wants here, perhaps from before this agent lost its memory.
+    /// Removes containers of tasks that are not assigned here, perhaps left from before this agent lost its state.
     fn remove_strangers(&mut self) {
         let cleaning = remove_strangers(self.config.clone(), self.local.clone(), self.stop.clone());
         if let Some(earlier) = self.cleaner.replace(self.running.spawn(cleaning)) {

@@ -1,4 +1,4 @@
-//! Which addresses of each network are in use, and which comes next.
+//! IP address allocation (IPAM): which addresses of each network are in use, and which comes next.
 //!
 //! **Invariant:** whatever else is given away, every node to which a task of the network may go still finds an address
 //! for its load balancer: without one, the task could never run there. Where that would cost a task the address of
@@ -44,7 +44,7 @@ struct Part {
     first: u32,
     last: u32,
     used: BTreeSet<u32>,
-    /// Single containers wait for these: others get them last.
+    /// Addresses requested by standalone containers: others get them last.
     asked: BTreeSet<u32>,
     /// Free ones between `first` and `last`.
     left: usize,
@@ -53,7 +53,8 @@ struct Part {
     cursor_time: i64,
 }
 
-/// It may yet make a node carry its networks. What a node has already is looked after before anybody takes an address.
+/// Whether the task may still make a node join its networks. A node's existing tasks are handled before any address is
+/// allocated.
 fn is_unplaced(task: &Task) -> bool {
     task.state() == TaskState::Pending && task.node_id.is_empty()
 }
@@ -101,7 +102,7 @@ impl Spaces {
     /// what is missing.
     ///
     /// # Errors
-    /// In words for the user, if there is no such network or it is full.
+    /// A user-facing message, if there is no such network or it is full.
     pub(crate) fn take(&mut self, network: &str) -> Result<String, String> {
         self.next(network, |space| space.unplaced.min(space.bare_nodes))
     }
@@ -169,7 +170,7 @@ impl Spaces {
     /// Takes a certain address.
     ///
     /// # Errors
-    /// In words for the user, if the address is not the network's or is taken.
+    /// A user-facing message, if the address is outside the network or in use.
     pub(crate) fn take_this(&mut self, network: &str, address: &str) -> Result<String, String> {
         let name = self.name(network);
         let Some(space) = self.space(network) else {
@@ -181,7 +182,7 @@ impl Spaces {
         };
         if [part.subnet.network(), part.subnet.broadcast()].contains(&wanted) {
             return Err(format!(
-                "address {wanted} stands for all of {} on network {name}: take another",
+                "address {wanted} is the network or broadcast address of {} on network {name}: choose another",
                 part.subnet.trunc()
             ));
         }
@@ -207,8 +208,8 @@ impl Spaces {
         self.take_this(network, address)
     }
 
-    /// Gives an address back that was taken just now. One that is committed is free once the change is committed that
-    /// gives it up, and not before: somebody else would have it as well if that change never came.
+    /// Frees an address that was just taken. A committed address is free only once the change that releases it is
+    /// committed: otherwise it could be allocated twice if that change failed.
     pub(crate) fn free(&mut self, network: &str, address: &str) {
         if let Some(address) = parse(address)
             && let Some(part) = self.space(network).and_then(|space| space.part_of(address))
@@ -251,7 +252,8 @@ impl Space {
             own.for_each(|vip| space.mark(&vip.address, service.meta.created_at_ns, true));
         }
         for task in view.tasks_of_network(&network.id) {
-            // The dead tell which was given lately, and hold theirs only until the tasks are made that follow them.
+            // Dead tasks show which address was allocated last, and hold theirs only until their replacements are
+            // created.
             let alive = task.state() <= TaskState::Running || task.is_wanted() && !task.has_completed();
             for own in task.networks.iter().filter(|own| own.network_id == network.id) {
                 space.mark(&own.address, task.meta.created_at_ns, alive);
@@ -292,7 +294,7 @@ impl Space {
         self.parts.iter_mut().find(|part| part.subnet.contains(&address))
     }
 
-    /// In words.
+    /// The subnets as a comma-separated list.
     fn subnets(&self) -> String {
         self.parts.iter().map(|part| part.subnet.to_string()).collect::<Vec<_>>().join(", ")
     }

@@ -1,4 +1,4 @@
-//! The virtual addresses and published ports of each service.
+//! Allocates the virtual IPs and published ports of each service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Gives every service what it has not; who came first is served first.
+    /// Allocates what each service lacks, oldest service first.
     pub(super) fn allocate(
         &mut self,
         view: &View,
@@ -81,7 +81,7 @@ fn present(view: &View) -> impl Iterator<Item = &Service> {
     view.services().values().map(AsRef::as_ref).filter(|service| !service.pending_delete)
 }
 
-/// Who may have a port that one of these services asks for.
+/// The services that may hold a port that one of these services requests.
 fn holders<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
     let asks = asking.iter().any(|service| service.ingress_ports().next().is_some());
     asks.then(|| present(view)).into_iter().flatten()
@@ -90,7 +90,7 @@ fn holders<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a 
 /// What one service would get now; `None` while a network of it has no subnet yet.
 ///
 /// # Errors
-/// In words for the user: what it cannot have.
+/// A user-facing message that names what cannot be allocated.
 pub(crate) fn of_service(view: &View, service: &Service, cache: &mut AddressCache) -> Result<Option<Endpoint>, String> {
     let networks = networks::present(view);
     let is_bare = |network: &Network| network.ipam.is_empty() && network.is_overlay();

@@ -1,4 +1,4 @@
-//! VXLAN identifiers: no two networks of the swarm have the same, and none has one that somebody else has on a node.
+//! Allocates VXLAN identifiers (VNIs): unique in the swarm, and distinct from those that other software uses on a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,17 +10,18 @@ const VNI_MIN: u32 = 4096;
 const VNI_MAX: u32 = (1 << 24) - 1;
 /// Steps become no longer than two to the power of this.
 const STEP_MAX: usize = 12;
-/// A node on which more are taken than this shares its machine with another one of skep: that takes whatever comes next, too.
+/// A node that reports more foreign VNIs than this shares its host with another skep node, which would take the next
+/// ones too.
 const FOREIGN_MAX: usize = 8;
 
-/// Those that others have on the nodes.
+/// The VNIs that other software uses on the nodes.
 pub(super) fn foreign(view: &View) -> BTreeSet<u32> {
     let nodes = view.nodes_in(&NodeGroup::WithForeignVnis);
     let told = nodes.filter_map(|node| node.description.as_ref()).map(|known| &known.taken_vnis);
     told.filter(|taken| taken.len() <= FOREIGN_MAX).flatten().copied().collect()
 }
 
-/// Whether a network has to have another one. What the user chose stays, and the nodes say who has it.
+/// Whether a network needs another VNI. One that the user chose stays, and the nodes report the conflict.
 pub(super) fn is_taken_from(network: &Network, foreign: &BTreeSet<u32>) -> bool {
     foreign.contains(&network.vni) && !network.pending_delete && !has_chosen(network)
 }
@@ -60,8 +61,8 @@ impl<'a> Identifiers<'a> {
         }
     }
 
-    /// The next that nobody has. The more are known that others have, the longer the step: theirs are often in a row, of
-    /// which a node notices only those that are in the way.
+    /// The next free VNI. The step grows with the number of known foreign VNIs: they are often consecutive, and a node
+    /// notices only those that conflict.
     pub(super) fn next(&mut self, network: &'a Network) -> Result<u32, String> {
         let step = 1_u32 << self.foreign.len().min(STEP_MAX);
         let begin = VNI_MIN + (self.last + step - VNI_MIN) % (VNI_MAX - VNI_MIN + 1);

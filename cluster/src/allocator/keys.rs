@@ -1,4 +1,4 @@
-//! Keys for encrypted overlays: made with the first of them, and replaced from time to time.
+//! Key rotation for encrypted overlay networks. The first keys are created with the first such network.
 //!
 //! ```text
 //! oldest … | the one that nodes send with | the next one, which all know before anybody uses it
@@ -14,7 +14,7 @@ use crate::store::{View, update};
 
 /// ESP counts packets in 32 bits (RFC 4303, section 2.2), and a key ends with them: that is a million each second.
 const PERIOD: Duration = Duration::from_secs(3600);
-/// So many are kept: a node that hears of no manager is understood for two periods or more.
+/// Number of keys retained, so that traffic from a node without a manager can be decrypted for at least two periods.
 const KEPT: usize = 4;
 
 /// Makes the keys that are due.
@@ -24,7 +24,7 @@ pub(super) fn renew(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut 
         return;
     }
     let mut keys = cluster.network_keys.clone();
-    // By a clock that was ahead, it would be used for as much longer.
+    // A timestamp from a clock that was ahead would extend the key's use by as much.
     if let Some(last) = keys.last_mut().filter(|last| last.made_at_ns > now_ns) {
         last.made_at_ns = now_ns;
         return decision.change(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));

@@ -1,6 +1,6 @@
-//! Gives out what must be unique in the swarm: subnets and VXLAN ids, virtual addresses, published ports, the
-//! addresses of tasks, of the nodes' load balancers and of single containers; and the keys of encrypted networks. A task
-//! that has all becomes PENDING.
+//! The allocator assigns what must be unique in the swarm: subnets and VXLAN IDs, virtual IPs, published ports, the
+//! addresses of tasks, node load balancers and standalone containers, and the keys of encrypted networks. A fully
+//! allocated task becomes PENDING.
 //!
 //! What is used is read from the committed objects at each call, so nothing can leak and nothing has to be rebuilt.
 //! Addresses are given serially: the next after the one given last, so that a freed one rests before it is used again.
@@ -24,7 +24,7 @@ use nodes::Nodes;
 pub(crate) use addresses::AddressCache;
 pub(crate) use endpoints::of_service as endpoint;
 
-/// The brain that allocates.
+/// The reconciler that allocates network resources.
 #[derive(Debug, Default)]
 pub(crate) struct Allocator {
     turn: Turn,
@@ -34,7 +34,7 @@ pub(crate) struct Allocator {
 }
 
 impl Allocator {
-    /// Shares `turn` with whoever else gives out addresses and ports.
+    /// Shares the lock `turn` with everything else that allocates addresses and ports.
     pub(crate) fn new(turn: Turn) -> Self {
         Self { turn, ..Self::default() }
     }

@@ -1,4 +1,4 @@
-//! Subnet, gateway and VXLAN id of each overlay network.
+//! Allocates the subnet, gateway and VXLAN ID of each overlay network.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -16,7 +16,7 @@ const POOL_DEFAULT: &str = "10.0.0.0/8";
 const SUBNET_SIZE_DEFAULT: u8 = 24;
 /// The ingress network cannot grow once it is used, and needs an address for every node and every published task.
 const INGRESS_SIZE: u8 = 16;
-/// A node has a balancer on a network and, on average, so many tasks less one.
+/// Addresses budgeted per node: one for its load balancer, the rest for its tasks on average.
 const ADDRESSES_PER_NODE: usize = 4;
 /// No subnet that is larger than the usual one takes more of a pool than one part in two to the power of this.
 const POOL_SHARE: u8 = 4;
@@ -32,14 +32,14 @@ pub(super) fn ingress(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Option<Ne
     networks.values().find(|n| n.spec.ingress && !n.pending_delete && !n.ipam.is_empty()).map(|n| n.id.clone())
 }
 
-/// Those that every node carries: the mesh's, and the attachable ones that each makes for itself. These cost it only a file, and no
-/// address tells it of a container that is about to join one.
+/// The networks present on every node: the ingress network and the attachable node-local ones. The latter cost a node
+/// only a file, and no address allocation announces a container that is about to join one.
 pub(super) fn everywhere(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<NetworkId> {
     let own = networks.values().filter(|network| network.spec.attachable && !network.is_overlay());
     own.map(|network| network.id.clone()).chain(ingress(networks)).collect()
 }
 
-/// All networks that are to stay, those without a subnet given one, and another VXLAN id where somebody else has it on a node.
+/// Allocates missing subnets, and replaces VXLAN IDs that other software uses on a node. Returns all live networks.
 pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<NetworkId, Arc<Network>> {
     let mut networks = present(view);
     let mut pending: Vec<Arc<Network>> =
@@ -98,14 +98,14 @@ fn subnets(view: &View, network: &Network, taken: &Taken<'_>) -> Result<Vec<Ipam
 /// networks of this size.
 const NEIGHBOURHOOD: u8 = 16;
 
-/// What nobody else may be given.
+/// Address ranges that must not be allocated.
 #[derive(Default)]
 struct Taken<'a> {
     /// By networks.
     subnets: Vec<(Ipv4Net, &'a str)>,
-    /// With the addresses of the nodes themselves: to containers on an overlay with one of them, the node would be gone.
+    /// Also the nodes' own addresses: containers on an overlay that contains one could not reach that node.
     needed: Parts,
-    /// With what the nodes are in or have a way to, which would be gone, too.
+    /// Also the ranges that nodes are in or have routes to, which would be unreachable too.
     reached: Parts,
 }
 
@@ -131,14 +131,14 @@ impl<'a> Taken<'a> {
     }
 }
 
-/// The first free part of the pools, or for the ingress network the last one of the first pool that has any; none in which
-/// a node has its own address, and if that can be had, none that a node has a way to.
+/// The first free subnet of the pools; for the ingress network, the last one of the first pool that has any. It never
+/// contains a node's address and, if possible, overlaps no node's routes.
 fn from_pools(view: &View, taken: &Taken<'_>, ingress: bool) -> Result<Ipv4Net, String> {
     let cluster = view.cluster().map(AsRef::as_ref);
     let (pools, size) = pools(cluster);
     let wanted = match ingress {
         true => INGRESS_SIZE,
-        // Somebody asked for another than the usual one.
+        // The user configured a non-default subnet size.
         false if size != SUBNET_SIZE_DEFAULT => size,
         false => size_for(view.nodes().len()),
     };

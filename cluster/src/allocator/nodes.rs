@@ -1,4 +1,4 @@
-//! The address of each node's load balancer on the networks that the node carries.
+//! Allocates the address of each node's load balancer on the networks that the node is attached to.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,14 +42,14 @@ impl Nodes {
 
     fn concerned(&self, view: &View, news: &News, spaces: &Spaces) -> BTreeSet<NodeId> {
         let mut nodes: BTreeSet<NodeId> = news.nodes.iter().chain(&self.open).cloned().collect();
-        // Who waits for a network that has come is open.
+        // Nodes that wait for a new network are already in `open`.
         let gone = news.networks.iter().filter(|network| !spaces.contains(network));
         nodes.extend(gone.flat_map(|network| view.nodes_of_network(network)).map(|node| node.id.clone()));
         nodes
     }
 }
 
-/// Gives a node the addresses that it needs; whether it had them, and no others.
+/// Allocates the addresses that a node needs. Returns whether it already had exactly those.
 fn allocate(
     view: &View,
     node: &Arc<Node>,
@@ -79,8 +79,8 @@ fn allocate(
     has_all
 }
 
-/// Says in the tasks that the node cannot start for want of its own address why they wait. Their status is the node's
-/// to write, but it does not know this.
+/// Sets the error of tasks that cannot start because their node has no address. The node normally writes their status,
+/// but it does not know this reason.
 fn tell(view: &View, node: &Node, network: &NetworkId, reason: &str, decision: &mut Decision) {
     let reason = format!("its node has no address for its load balancer: {reason}");
     let waits = |task: &&Arc<Task>| {

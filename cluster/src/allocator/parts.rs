@@ -1,5 +1,5 @@
-//! Which addresses are taken, as ranges that grow together: finding a free part among thousands of networks costs no more than
-//! among few.
+//! A set of used IPv4 addresses, stored as merged ranges, so that finding a free subnet is as cheap among thousands of
+//! networks as among few.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 pub(super) struct Parts(BTreeMap<u64, u64>);
 
 impl Parts {
-    /// Takes this one, too.
+    /// Marks a subnet as used.
     pub(super) fn take(&mut self, part: &Ipv4Net) {
         let (mut first, mut end) = bounds(part);
         while let Some((from, to)) = self.up_to(end).filter(|(_, to)| *to >= first) {

@@ -1,4 +1,4 @@
-//! Published ports of the routing mesh: one owner for each protocol and number in the whole swarm.
+//! Allocates the published ports of the routing mesh: each protocol and port number has one owner in the swarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,17 +47,17 @@ impl<'a> Ports<'a> {
     /// The service's ports with every number filled in; or why one cannot be had.
     ///
     /// # Errors
-    /// In words for the user, if a port is taken or none is left.
+    /// A user-facing message, if a port is in use or none is left.
     pub(crate) fn resolve(&mut self, service: &Service) -> Result<Vec<PortConfig>, String> {
         let mut resolved = Vec::new();
         let asked = &service.spec.endpoint.ports;
-        // A number that the user names is never that of a port for which he has named none.
+        // A number that the user specifies is never given to a port without one.
         let mut own: BTreeSet<Port> = asked.iter().map(|port| (port.protocol, port.published_port)).collect();
         for port in asked {
             let mut port = port.clone();
             if port.is_ingress() {
                 let kept = allocated(&port, service).filter(|number| !own.contains(&(port.protocol, *number)));
-                // Of two, the other is one that the user has named, and wants no more.
+                // If two match, the other is one that the user once specified and has since dropped.
                 let number = match kept.min_by_key(|number| !DYNAMIC_PORTS.contains(number)) {
                     Some(number) => number,
                     None if port.published_port != 0 => port.published_port,
@@ -85,7 +85,7 @@ impl<'a> Ports<'a> {
         let mut range = DYNAMIC_PORTS;
         range
             .find(|number| !is_taken((protocol, *number)) && !is_listened_at(*number))
-            .ok_or_else(|| "all dynamic ports (30000-32767) are in use: publish on a certain port".to_owned())
+            .ok_or_else(|| "all dynamic ports (30000-32767) are in use: specify a published port".to_owned())
     }
 }
 

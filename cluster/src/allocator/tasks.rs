@@ -1,4 +1,4 @@
-//! NEW tasks become PENDING with their addresses; single containers get theirs.
+//! Allocates addresses for NEW tasks, which makes them PENDING, and for standalone containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::model::{
 use crate::reconciler::Decision;
 use crate::store::{View, update};
 
-/// Allocates every NEW task of which the service has its endpoint; the others learn why not.
+/// Allocates every NEW task whose service has its endpoint; the others get the reason as their error.
 pub(super) fn allocate(
     view: &View,
     now_ns: i64,
@@ -75,7 +75,7 @@ fn short_networks(tasks: &[&Task], ingress: Option<&NetworkId>, spaces: &mut Spa
     wanted.into_keys().cloned().collect()
 }
 
-/// Of each place, a task that was given addresses: one that still has them, else the last that ran, else the last.
+/// For each slot, a task that was given addresses: one that still has them, else the last that ran, else the last.
 type Former<'a> = BTreeMap<(ServiceId, Place), &'a Task>;
 
 /// Those of the services of `tasks`.

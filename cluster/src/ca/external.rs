@@ -1,8 +1,8 @@
-//! Authorities outside of the swarm (`--external-ca`), which sign the nodes' certificates in the managers' place: cfssl's
-//! call `sign`, asked as swarmkit asks it.
+//! Client for external CAs (`--external-ca`), which sign node certificates instead of the managers. It uses cfssl's
+//! `sign` call as swarmkit does.
 //!
-//! **What they answer is believed only if it is what was asked for:** this key, this node in this role, signed by the very
-//! root that they were named for.
+//! **A response is accepted only if it matches the request:** this key, this node in this role, signed by the root that
+//! the CA was configured for.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -34,7 +34,7 @@ const IS_ROOT: [(&str, &str); 1] = [("2.5.29.19", "30060101ff020100")];
 /// How a manager reaches them.
 #[derive(Clone)]
 pub(crate) struct Outside {
-    /// What it shows them; nothing before it has a certificate.
+    /// The client's TLS identity; `None` before it has a certificate.
     pub tls: Option<Arc<Tls>>,
     /// Looks their names up.
     pub machine: Arc<dyn Executor>,
@@ -117,7 +117,7 @@ impl SignRequest {
     }
 }
 
-/// Looks at an authority as a user names it.
+/// Validates an external CA that a user specified.
 ///
 /// # Errors
 /// Why it cannot be asked.
@@ -137,7 +137,7 @@ pub(crate) fn check_authority(authority: &ExternalCa) -> Result<(), String> {
     }
 }
 
-/// Names the root of those that are for the present one, so that they are not taken for another's after it.
+/// Sets the current root on CAs that have no certificate, so that they are not mistaken for CAs of a later root.
 pub(crate) fn name_roots(spec: &mut ClusterSpec, present: &RootCa) {
     for authority in spec.external_cas.iter_mut().filter(|authority| authority.ca_cert.is_empty()) {
         authority.ca_cert.clone_from(&present.cert_pem);
@@ -155,7 +155,7 @@ impl Outside {
     /// with a certificate of one in `trusted_pem`.
     ///
     /// # Errors
-    /// What each of them has said or done instead.
+    /// The failure of each CA.
     pub(super) async fn sign_node(
         &self,
         urls: &[&str],
@@ -173,7 +173,7 @@ impl Outside {
     /// # Errors
     /// As [`Self::sign_node`].
     pub(super) async fn sign_root(&self, urls: &[&str], trusted_pem: &[u8], csr: &str) -> Result<String, CaError> {
-        // Whether anybody would believe it is tried out with all that belongs to it.
+        // The result is verified later, together with the rest of the chain.
         self.first_of(urls, trusted_pem, &SignRequest::of_root(csr), |_| Ok(())).await
     }
 
@@ -232,7 +232,7 @@ fn read(status: StatusCode, body: &[u8]) -> Result<String, String> {
 /// Compares a certificate (PEM) with what was asked for.
 ///
 /// # Errors
-/// In what it is another one.
+/// How it differs from the request.
 fn check_signed(signed: &str, root_pem: &[u8], csr: &str, node: &Caller, now: SystemTime) -> Result<(), String> {
     let unreadable = || "it answered with what is not a certificate".to_owned();
     let der = CertificateDer::from_pem_slice(signed.as_bytes()).map_err(|_| unreadable())?;

@@ -1,4 +1,4 @@
-//! Makes root and node certificates. Pure but for randomness and the clock given by the caller.
+//! Issues root and node certificates. Pure except for randomness; the caller supplies the time.
 
 use std::time::{Duration, SystemTime};
 
@@ -42,7 +42,7 @@ pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(error)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    // The kind of text that authorities outside of the swarm write, too, when they certify this name.
+    // PrintableString is also what external CAs write when they certify this name.
     params.distinguished_name.push(DnType::CommonName, DnValue::PrintableString(ROOT_NAME.try_into().map_err(error)?));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -53,7 +53,8 @@ pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
     Ok(RootKey { cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
 }
 
-/// Certifies another root (PEM) with this one: who trusts only `present` then believes what the other signs.
+/// Cross-signs another root (PEM) with this one, so that a node that trusts only `present` accepts what the other
+/// signs.
 ///
 /// # Errors
 /// If one of them is not what it should be, or has a name that cannot be written again letter by letter.
@@ -75,7 +76,7 @@ pub(super) fn cross_sign(next_pem: &[u8], present: &RootKey, now: SystemTime) ->
     Ok(params.signed_by(&next_key, &issuer).map_err(error)?.pem())
 }
 
-/// The request (PEM) by which somebody else certifies a root.
+/// The signing request (PEM) with which an external CA certifies a root.
 ///
 /// # Errors
 /// As [`cross_sign`].

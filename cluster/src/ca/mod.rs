@@ -36,7 +36,7 @@ pub(crate) const NODE_VALIDITY_MIN: Duration = Duration::from_secs(3600);
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     /// Making a key, a request or a certificate failed.
-    #[error("cannot make {what}")]
+    #[error("cannot create {what}")]
     Make {
         /// Which.
         what: &'static str,
@@ -51,17 +51,18 @@ pub enum CaError {
         what: &'static str,
     },
     /// A token that is not one, or one that the swarm does not know.
-    #[error("invalid join token: \"skep swarm join-token\" tells on a manager the one that counts now")]
+    #[error("invalid join token: run \"skep swarm join-token\" on a manager to get the current one")]
     Token,
     /// A token whose time is over.
-    #[error("the join token has expired: \"skep swarm join-token\" makes another on a manager")]
+    #[error("the join token has expired: run \"skep swarm join-token\" on a manager to get another")]
     TokenExpired,
     /// A token that was for fewer nodes.
-    #[error("the join token has been used as often as it may be: \"skep swarm join-token\" makes another on a manager")]
+    #[error("the join token has reached its use limit: run \"skep swarm join-token\" on a manager to get another")]
     TokenUsedUp,
     /// An unlock key that is not one, or not the one with which the files were sealed. Docker's words.
     #[error(
-        "swarm could not be unlocked: invalid key provided: \"skep swarm unlock-key\" tells it on a manager that runs"
+        "swarm could not be unlocked: invalid key provided: run \"skep swarm unlock-key\" on a running manager to \
+         get the key"
     )]
     UnlockKey,
     /// A root certificate or key that the swarm cannot go over to.
@@ -76,13 +77,13 @@ pub enum CaError {
          that has it: name one with \"skep swarm update --external-ca\""
     )]
     NoSigner,
-    /// A certificate that was made for another node, or by somebody who is not trusted.
+    /// A certificate issued for another node, or by an untrusted CA.
     #[error("the manager's answer is not a certificate for this node: {0}")]
     NotOurs(String),
     /// The manager's root certificate is not the one in the token.
     #[error(
-        "remote CA does not match fingerprint. Expected: {expected}. The token is another swarm's, or older than its root \
-         certificate: \"skep swarm join-token\" tells the present one on a manager"
+        "remote CA does not match fingerprint. Expected: {expected}. The token is another swarm's, or older than its \
+         root certificate: run \"skep swarm join-token\" on a manager to get the current one"
     )]
     Fingerprint {
         /// The digest in the token.

@@ -1,4 +1,4 @@
-//! When a certificate has to be renewed: at a random point between 50 and 80 % of its life.
+//! Validates node certificates and schedules their renewal, at a random point between 50 and 80 % of their lifetime.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(crate) fn validity(chain_pem: &[u8]) -> Result<Range<SystemTime>, CaError> {
     Ok(from..until)
 }
 
-/// Why a certificate with this validity cannot be used at `now`, if so, in words for the user of the node that has it.
+/// A user-facing reason why a certificate with this validity cannot be used at `now`, if any.
 pub(crate) fn trouble(validity: &Range<SystemTime>, now: SystemTime) -> Option<String> {
     match now {
         now if now >= validity.end => Some(format!(
@@ -49,7 +49,7 @@ pub(crate) fn trouble(validity: &Range<SystemTime>, now: SystemTime) -> Option<S
     }
 }
 
-/// Looks at a chain (PEM) that a manager has just issued: it must not take the place of one that can be used.
+/// Validates a chain (PEM) that a manager has just issued, so that an unusable one does not replace a working one.
 ///
 /// # Errors
 /// If the chain cannot be read, or is not valid at `now`: then the manager's clock or this node's is wrong.
@@ -61,8 +61,8 @@ pub(crate) fn check_current(chain_pem: &[u8], now: SystemTime) -> Result<(), CaE
     }
 }
 
-/// Looks at a chain (PEM) that a manager has just issued for `own`, whose key is `key_pem`: it must not take the place of
-/// one that can be used.
+/// Validates a chain (PEM) that a manager has just issued for `own`, whose key is `key_pem`, so that an unusable one
+/// does not replace a working one.
 ///
 /// # Errors
 /// If it is another node's, no root in `root_pem` vouches for it, or it is not valid at `now`.

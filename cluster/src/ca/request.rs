@@ -1,4 +1,5 @@
-//! The node's side: its key, the request for a certificate, and the way to a manager that it does not know yet.
+//! The node's side of certificate issuance: its key, its signing request, and bootstrapping trust in an unknown
+//! manager.
 
 use std::sync::Arc;
 
@@ -56,7 +57,7 @@ pub(crate) struct Issued {
 /// Fetches the root certificate (PEM) of the swarm at `addr` and compares it with the token.
 ///
 /// # Errors
-/// If nobody answers there, or the certificate is not the token's.
+/// If the manager is unreachable, or the certificate does not match the token.
 pub(crate) async fn fetch_root(
     addr: &str,
     token: &JoinToken,
@@ -66,7 +67,7 @@ pub(crate) async fn fetch_root(
     let channel = channel_with(addr, timing, clock, bootstrap_client(clock)?)?;
     let call = CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await;
     let root = call.map_err(|status| refused(addr, &status))?.into_inner().cert_pem;
-    // One more than the token speaks of would be trusted, too.
+    // Any additional certificate would be trusted too, although the token does not cover it.
     let is_one = CertificateDer::pem_slice_iter(&root).count() == 1;
     if !is_one || digest_of(&root)? != token.digest {
         return Err(CaError::Fingerprint { expected: token.digest.clone() });
@@ -85,7 +86,7 @@ pub(crate) struct Application {
     pub unable_to_manage: String,
 }
 
-/// Asks for a certificate over `channel`: for the first one with an application, for another with the present one.
+/// Requests a certificate over `channel`: the first with join parameters, later ones with the current certificate.
 ///
 /// # Errors
 /// If no manager could be reached, or one refused.

@@ -1,4 +1,5 @@
-//! Another root certificate for a swarm that works: made or given, certified by the present one, and alone in the end.
+//! Root CA rotation in a running swarm: a generated or supplied root is cross-signed by the current one, and replaces
+//! it once all nodes have followed.
 
 use std::time::SystemTime;
 
@@ -31,8 +32,7 @@ pub(super) fn authority(root: RootKey) -> Result<RootCa, CaError> {
     Ok(RootCa { cert_pem, key_pem, cert_digest, join_tokens, rotation: None })
 }
 
-/// The authority that a user asks for: with the root that is given, or a new one. Where the key is not given, somebody
-/// outside of the swarm has it.
+/// The CA that a user requests: with the supplied root, or a new one. If no key is supplied, an external CA holds it.
 ///
 /// # Errors
 /// If what is given is not one root certificate with its key.
@@ -53,7 +53,7 @@ pub(crate) fn asked_authority(asked: &RotateRoot, now: SystemTime) -> Result<Roo
     }
 }
 
-/// What authorities outside of the swarm have signed for a change of the root: they are asked before it is decided.
+/// What external CAs have signed for a root rotation. They are called before the rotation is committed.
 #[derive(Debug, Default)]
 pub(crate) struct Certified {
     /// A certificate of no node, signed with the next root's key.
@@ -107,7 +107,7 @@ pub(crate) async fn certified(
 /// The swarm's authority while `next` takes the place of its root. Asking for the present root ends a rotation.
 ///
 /// # Errors
-/// If a certificate that `next` signs would not be believed by whoever trusts one of both.
+/// If a certificate signed by `next` would be rejected by a node that trusts only one of the two roots.
 pub(crate) fn succeeded(
     present: RootCa,
     next: RootCa,
@@ -115,7 +115,7 @@ pub(crate) fn succeeded(
     now: SystemTime,
 ) -> Result<RootCa, CaError> {
     let succeeded = if present.cert_digest == next.cert_digest {
-        // Only who has its key may be another from now on.
+        // Only the holder of the key may change.
         RootCa { rotation: None, key_pem: next.key_pem, ..present }
     } else {
         let cross_signed = match &certified.next {
@@ -146,7 +146,8 @@ fn try_out(root: &RootCa, certified: &Certified, now: SystemTime) -> Result<(), 
     Ok(())
 }
 
-/// Signs a node's request with the key in the state. The chain (PEM) is believed by whoever trusts the present root, or the next one.
+/// Signs a node's request with the key in the state. The chain (PEM) verifies against both the current root and the
+/// next one.
 ///
 /// # Errors
 /// If the request or the root is not what it should be.
@@ -198,8 +199,8 @@ pub fn name_and_key(root_pem: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     Some((root.subject().as_raw().to_vec(), root.public_key().raw.to_vec()))
 }
 
-/// Until when a node is waited for that has not followed, nanoseconds since the epoch. One that is away has to join anew once
-/// its certificate has expired, whatever the root is.
+/// Until when the rotation waits for a node that has not followed, in nanoseconds since the epoch. An absent node must
+/// rejoin once its certificate has expired, whatever the root is.
 fn awaited_until_ns(cluster: &Cluster, node: &Node) -> i64 {
     if node.has_come() && !node.is_down() {
         return i64::MAX;
@@ -231,7 +232,7 @@ impl Brain for Succession {
                 tracing::info!(digest = next.cert_digest, left_behind, "no node needs the former root certificate");
                 decision.change(update(Cluster {
                     root_ca: Some(next.clone()),
-                    // They speak of the former root.
+                    // They contain the digest of the former root.
                     limited_tokens: Vec::new(),
                     ..Cluster::clone(cluster)
                 }));

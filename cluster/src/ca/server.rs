@@ -1,4 +1,5 @@
-//! Issues certificates. Runs on the leader (which alone may create nodes); the root is told by any manager.
+//! The CA's gRPC server. Only the leader issues certificates, since only it may create nodes; any manager serves the
+//! root certificate.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,7 +22,7 @@ use crate::transport::{Caller, Complaints, Peer};
 /// First certificates within [`RATE_WINDOW`]; a flood of joins would fill the log with nodes.
 const RATE_MAX: usize = 200;
 const RATE_WINDOW: Duration = Duration::from_secs(10);
-/// How often a node is let in anew when something else changed the swarm.
+/// Attempts to admit a node when concurrent writes conflict.
 const ATTEMPTS: usize = 20;
 
 /// The service `Ca`.
@@ -35,8 +36,8 @@ pub(crate) struct CaService {
 }
 
 impl CaService {
-    /// Issues with the root key in `store`. `root` (PEM) is what this manager itself trusts: it is told to who asks,
-    /// also while the store is still empty.
+    /// Issues with the root key in `store`. `root` (PEM) is what this manager trusts; it is served while the store is
+    /// still empty.
     pub(crate) fn new(store: Arc<dyn Store>, surroundings: Surroundings, root: Vec<u8>) -> Self {
         let complaints = Complaints::new(surroundings.clock.clone());
         Self { store, surroundings, root, outside: None, recent: Mutex::default(), complaints }
@@ -64,8 +65,8 @@ impl CaService {
         Ok(())
     }
 
-    /// Lets a node in for the first time: its object, and the use of its token, are committed together. Returns its
-    /// certificate, too: without one it would never come.
+    /// Admits a new node: its object and the use of its token are committed together. Also returns its certificate,
+    /// without which it could never connect.
     async fn first(
         &self,
         request: &IssueCertificateRequest,
@@ -94,12 +95,12 @@ impl CaService {
             let actions = std::iter::once(create(object)).chain(entry.spent.map(update)).collect();
             match self.store.propose(actions).await {
                 Ok(_) => return Ok((node, chain)),
-                // Somebody else has used the token, or changed the swarm, meanwhile.
+                // Another node has used the token, or the swarm has changed meanwhile.
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error) => return Err(Status::unavailable(error.to_string())),
             }
         }
-        Err(Status::unavailable("the swarm is being changed all the time; try again"))
+        Err(Status::unavailable("too many concurrent changes to the swarm; try again"))
     }
 
     async fn sign(&self, cluster: &Cluster, csr: &str, node: &Caller) -> Result<String, Status> {
@@ -112,7 +113,7 @@ impl CaService {
         let (addr, reason) = (peer.as_ref().and_then(|peer| peer.addr), error.to_string());
         if let Some(unsaid) = self.complaints.unsaid(addr, &reason) {
             let from = addr.map(|addr| addr.to_string());
-            tracing::warn!(from, reason, unsaid, "refused to let a node in");
+            tracing::warn!(from, reason, unsaid, "rejected a node's join request");
         }
         Status::invalid_argument(reason)
     }
@@ -181,7 +182,7 @@ pub(crate) fn new_node(node: &Caller, availability: NodeAvailability) -> Node {
     }
 }
 
-/// Signs a node's request, or has it signed by those whom the swarm has named for that.
+/// Signs a node's request, or has the swarm's external CAs sign it.
 async fn sign(
     cluster: &Cluster,
     csr: &str,
@@ -201,9 +202,9 @@ async fn sign(
     }
 }
 
-/// A new certificate for a manager, signed with the root key that every manager has in its state: the way back where no
-/// other manager can be reached because certificates have expired. Nobody gains by it who could read that state. Where the
-/// key is outside of the swarm, whoever has it is asked.
+/// Issues a manager its own certificate with the root key that every manager has in its state. This is the recovery
+/// path when expired certificates keep it from reaching other managers. It grants nothing beyond what reading that
+/// state does. If the key is external, the external CA is called.
 ///
 /// # Errors
 /// If the state has no authority, or not this node as a manager.
@@ -240,7 +241,7 @@ pub(crate) fn refuse_until(cluster: &Cluster, now_ns: i64) -> i64 {
 
 /// The longest life that any certificate of the swarm can have.
 pub(crate) fn longest_validity(cluster: &Cluster) -> Duration {
-    // How long others sign for is their business.
+    // External CAs choose their own validity.
     let outside = if cluster.spec.external_cas.is_empty() { Duration::ZERO } else { super::ROOT_VALIDITY };
     node_validity(cluster).max(outside).max(duration::given(cluster.longest_cert_expiry_ns).unwrap_or_default())
 }

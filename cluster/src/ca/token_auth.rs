@@ -1,21 +1,21 @@
-//! Which token lets a node in, and as what.
+//! Validates join tokens and determines the role that they grant.
 
 use super::{CaError, JoinToken};
 use crate::model::{Cluster, LimitedToken, NodeRole};
 
-/// A token that is good.
+/// The result of a valid token.
 #[derive(Debug, PartialEq)]
 pub(super) struct Entry {
-    /// What it makes a node.
+    /// The role that it grants.
     pub role: NodeRole,
     /// The swarm with one use less, where uses are counted: to be committed together with the node.
     pub spent: Option<Cluster>,
 }
 
-/// Compares with all tokens always, so that the time tells nothing.
+/// Always compares with all tokens, to avoid a timing side channel.
 ///
 /// # Errors
-/// If none is the one given, or the one that is has come to its limit.
+/// If no token matches, or the matching one is expired or used up.
 pub(super) fn entry(cluster: &Cluster, token: &str, now_ns: i64) -> Result<Entry, CaError> {
     let given = JoinToken::parse(token)?;
     let tokens = cluster.root_ca.as_ref().and_then(|root| root.join_tokens.clone()).unwrap_or_default();
@@ -43,7 +43,7 @@ fn is_expired(token: &LimitedToken, now_ns: i64) -> bool {
     token.expires_at_ns.is_some_and(|at| at <= now_ns)
 }
 
-/// Whether the token will never let anybody in again.
+/// Whether the token is expired or used up.
 pub(crate) fn is_spent(token: &LimitedToken, now_ns: i64) -> bool {
     is_expired(token, now_ns) || token.uses_left == Some(0)
 }

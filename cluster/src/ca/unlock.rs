@@ -1,4 +1,4 @@
-//! Unlock keys: `SWMKEY-1-…`, which seal the managers' keys on disk where the swarm is locked (`--autolock`).
+//! Unlock keys (`SWMKEY-1-…`), which encrypt the managers' keys on disk when `--autolock` is on.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Addresses lent to single containers on attachable networks. Workers may ask too, for themselves.
+//! Control API for network attachments: addresses allocated to standalone containers on attachable networks. Workers
+//! may call it too, for their own containers.
 
 use skep_common::ErrorKind;
 use tonic::Request;
@@ -34,7 +35,7 @@ impl ControlService {
                     return Err(Error::forbidden(format!("network {name} not manually attachable")));
                 }
                 let is_here = |stored: &Attachment| stored.node_id == *request.node_id;
-                // A manager that goes on with a saved state is another node than it was. No worker is believed that.
+                // A manager restored from a snapshot has a new node ID. Workers are not trusted to claim that.
                 let is_left = |stored: &Attachment| {
                     caller.as_ref().is_some_and(Caller::is_manager)
                         && view.nodes().get(&stored.node_id).is_none_or(|node| node.status.state != NodeState::Ready)
@@ -131,8 +132,8 @@ impl ControlService {
     }
 }
 
-/// What a container has on a network, or on all if none is named. Who was killed while he asked for an address knows the network
-/// only as his user has called it.
+/// A container's attachments on a network, or on all if none is named. A caller that was killed while requesting an
+/// address knows the network only by the user's reference.
 fn of_container<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a Attachment> {
     let called = refs::network(view, network).ok();
     let is_meant = |own: &&Attachment| {
@@ -151,7 +152,7 @@ fn of_caller<'a>(caller: Option<&Caller>, all: Vec<&'a Attachment>) -> Result<Ve
     Ok(own)
 }
 
-/// The node that is meant: a worker speaks for itself alone.
+/// The node that the request is for. A worker may act only for itself.
 fn own_node(caller: Option<&Caller>, node_id: &str) -> Result<String, Error> {
     match caller {
         Some(caller) if node_id.is_empty() || caller.node_id == *node_id => Ok(caller.node_id.to_string()),

@@ -1,5 +1,5 @@
-//! Checks what a service's containers are told beyond what docker lets a service say, and what contradicts itself in
-//! their networks. Every node would refuse it; here it is refused once, before anything is stored.
+//! Validates a service's container settings that go beyond Docker's service options, and conflicts among its networks.
+//! Every node would reject them; here they are rejected once, before anything is stored.
 
 use std::net::Ipv4Addr;
 
@@ -99,7 +99,7 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
             alone.target
         ));
     }
-    // Ports of the node itself are none of its business: docker lets them be.
+    // Host-mode ports are not checked: Docker accepts them.
     if spec.endpoint.ports.iter().any(PortConfig::is_ingress) {
         let name = &alone.target;
         return invalid(format!(

@@ -1,4 +1,4 @@
-//! When a service has got there: all of its tasks run as it says. Told to who follows everything that happens.
+//! Detects when a service has converged, that is, all its tasks run as specified. Reported to watchers of all events.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use crate::api::{SwarmEvent, TaskState};
 use crate::model::{Service, ServiceId, Task};
 use crate::store::{View, converged};
 
-/// Since when services have been on their way, in nanoseconds since the epoch.
+/// When each unconverged service started to change, in nanoseconds since the epoch.
 #[derive(Debug, Default)]
 pub(super) struct OnTheirWay(BTreeMap<ServiceId, i64>);
 
 impl OnTheirWay {
-    /// Those that are on their way now.
+    /// Starts with the services that are not converged now.
     pub(super) fn of(view: &View) -> Self {
         let began = |service: &Service| {
             let missing = view.tasks_of_service(&service.id).filter(|task| task.is_wanted() && !task.is_up());
@@ -24,7 +24,7 @@ impl OnTheirWay {
         Self(services.map(|service| (service.id.clone(), began(service))).collect())
     }
 
-    /// Adds to what has happened which services have got there by it.
+    /// Appends an event for each service that has converged through `events`.
     pub(super) fn tell(&mut self, view: &View, events: &mut Vec<SwarmEvent>) {
         let (mut concerned, mut heard) = (BTreeMap::new(), BTreeMap::new());
         for event in events.iter() {
@@ -45,7 +45,7 @@ impl OnTheirWay {
             if service.is_some_and(|service| !service.spec.mode.is_job() && !is_there(view, service)) {
                 continue;
             }
-            // What changes no task was there already, and so was what only loses one that it does not need.
+            // A change that touches no task, or only removes a surplus one, leaves the service converged: no event.
             let times = self.0.remove(&id).zip(heard.get(&id)).filter(|_| was_on_its_way);
             if let (Some(service), Some((began, now))) = (service.filter(|it| !it.spec.mode.is_job()), times) {
                 events.push(converged(service, *now, now.saturating_sub(began).max(0)));
@@ -55,7 +55,7 @@ impl OnTheirWay {
     }
 }
 
-/// When that began of which this is the first that is heard: a task that runs was made before.
+/// When the change started whose first event this is: a running task was created earlier.
 fn began(view: &View, event: &SwarmEvent) -> i64 {
     let task = view.tasks().get(event.id.as_str()).filter(|task| task.state() <= TaskState::Running);
     task.map_or(event.time_ns, |task| task.meta.created_at_ns)

@@ -1,4 +1,4 @@
-//! Which services come before another: checked when somebody asks for it, so that no two ever wait for each other.
+//! Validates start-order dependencies between services and rejects cycles.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +7,11 @@ use crate::error::Error;
 use crate::model::{Dependency, DependencyCondition, Service, ServiceSpec};
 use crate::store::View;
 
-/// Checks what the service is to wait for, and calls it by its name. `own`: the service's id on an update. A service that
-/// was removed since it was named is no reason to refuse another change.
+/// Validates the service's dependencies and normalizes them to service names. `own` is the service's ID on an update. A
+/// dependency that was removed since it was added does not block other changes.
 ///
 /// # Errors
-/// If there is no such service, one is named twice, can never be as it has to, or waits for this one itself.
+/// If a dependency does not exist, is listed twice, can never meet its condition, or forms a cycle.
 pub(super) fn settle(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> Result<(), Error> {
     let name = spec.annotations.name.clone();
     let stored = own.and_then(|id| view.services().get(id)).map_or(&[][..], |service| service.spec.after.as_slice());

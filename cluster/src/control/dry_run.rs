@@ -1,5 +1,4 @@
-//! What would become of changes: they are made one after the other on a copy of the state, of which nobody else knows, by the
-//! calls that make them otherwise.
+//! Dry run of changes: the normal handlers apply them in order to a private copy of the state.
 
 use std::sync::Arc;
 
@@ -32,13 +31,13 @@ impl ControlService {
             left: Arc::default(),
             giving: Turn::default(),
             trial_addresses: Some(Arc::default()),
-            // Who ceases to lead would refuse the rest, which says nothing of the changes.
+            // Losing leadership would reject the remaining changes, which says nothing about their validity.
             stop: CancellationToken::new(),
             ..self.clone()
         };
         let mut told = TryChangesResponse::default();
         for trial in trials {
-            // Nothing here waits for anybody, and others need this thread.
+            // Nothing here blocks, so yield to other tasks on this thread.
             tokio::task::yield_now().await;
             let creates_service = matches!(trial.change, Some(Change::CreateService(_)));
             let tried = copy.attempt(trial).await;
@@ -51,7 +50,8 @@ impl ControlService {
         Ok(told)
     }
 
-    /// What comes of a secret or a config: whoever may ask could write it, and is told no more than if he had.
+    /// Returns the result for a secret or config. That reveals nothing new: a caller that may try the change may also
+    /// make it.
     async fn attempt(&self, trial: Trial) -> Result<SetBlobVersionResponse, Error> {
         let made = match trial.change {
             Some(Change::UpdateBlob(request)) => return self.update_blob(Request::new(request)).await,
@@ -59,7 +59,7 @@ impl ControlService {
             Some(Change::CreateBlob(request)) => self.create_blob(Request::new(request)).await.map(drop),
             Some(Change::CreateService(request)) => self.create_service(Request::new(request)).await.map(drop),
             Some(Change::UpdateService(request)) => {
-                // Whoever is to make the change reads the service again.
+                // The client reads the service again before it makes the real change.
                 let version = refs::service(&self.store.view(), &request.r#ref)?.meta.version;
                 self.update_service(Request::new(UpdateServiceRequest { version, ..request })).await.map(drop)
             }

@@ -1,7 +1,7 @@
-//! What happens in the swarm, for `events`, `service events` and `node events`.
+//! Streams swarm events, for `events`, `service events` and `node events`.
 //!
-//! Read from the replicated state alone: a node that is down holds up nobody, and another leader goes on where this one
-//! was, since every manager knows the same events by the same versions.
+//! Uses only the replicated state: a node that is down blocks nothing, and a new leader can resume the stream, since
+//! all managers have the same events at the same versions.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::model::Node;
 use crate::store::{ProposeError, Recent, View, remembered};
 
-/// Answers that a slow reader has not taken yet. One that falls behind what is remembered is told so.
+/// Responses buffered for a slow reader. A reader that falls behind the retained events gets a notice.
 const QUEUE: usize = 4;
 
 /// Events of one answer.
@@ -46,7 +46,7 @@ async fn follow(control: ControlService, wanted: Wanted, request: WatchEventsReq
         version => wanted.news(&view, version, on_their_way.as_mut()),
     };
     let mut told = view.version();
-    // The first answer comes in any case: with it, all is told that was asked for of the past.
+    // The first response is always sent: it completes the requested history.
     let mut is_due = true;
     loop {
         if (is_due || !answer.is_empty()) && !answer.send(&sender, told, &wanted.ids).await {
@@ -71,7 +71,7 @@ async fn follow(control: ControlService, wanted: Wanted, request: WatchEventsReq
     }
 }
 
-/// What is said at once.
+/// Events that are sent together.
 #[derive(Debug, Default, PartialEq)]
 struct Answer {
     events: Vec<SwarmEvent>,
@@ -83,7 +83,7 @@ impl Answer {
         self.events.is_empty() && self.notice.is_empty()
     }
 
-    /// False when nobody reads any more.
+    /// Returns false when the client has disconnected.
     async fn send(self, sender: &Sender, version: u64, ids: &BTreeSet<String>) -> bool {
         let mut events = self.events;
         while events.len() > ANSWER_MAX {
@@ -115,11 +115,11 @@ impl Wanted {
             EventScope::Nodes => refs::node(view, reference).map(|node| node.id.to_string()),
             EventScope::Services => refs::service(view, reference).map(|service| service.id.to_string()),
             EventScope::Objects | EventScope::All => {
-                Err(Error::bad_argument("events of all objects are not narrowed to some"))
+                Err(Error::bad_argument("events of all objects cannot be filtered by reference"))
             }
         };
         let found: Result<BTreeSet<String>, Error> = request.refs.iter().map(id).collect();
-        // Whoever comes from another leader may ask for what was removed meanwhile.
+        // A client that resumes from another leader may name objects that were removed meanwhile.
         match found {
             Err(_) if request.after_version != 0 => Ok(Self { scope, ids: request.refs.iter().cloned().collect() }),
             found => Ok(Self { scope, ids: found? }),
@@ -148,7 +148,7 @@ impl Wanted {
         self.ids.is_empty() || view.tasks_of_node(node_id).any(|task| self.ids.contains(&*task.service_id))
     }
 
-    /// What is said first: who is away, and what has happened from a moment on, in nanoseconds since the epoch.
+    /// The first response: which nodes are down, and the events since a time in nanoseconds since the epoch.
     fn first(&self, view: &View, since_ns: Option<i64>) -> Answer {
         let events = since_ns.map(|since_ns| self.past(view, since_ns)).unwrap_or_default();
         let concerns = |node: &Node| match self.scope {
@@ -160,7 +160,7 @@ impl Wanted {
         Answer { events, notice: notice(away.map(|node| node.hostname())) }
     }
 
-    /// What has happened after a version, and which services have got there by it.
+    /// The events after a version, including the services that have converged through them.
     fn news(&self, view: &View, version: u64, on_their_way: Option<&mut OnTheirWay>) -> Answer {
         let mut events = Vec::new();
         for recent in self.tables(view) {
@@ -212,8 +212,8 @@ impl Wanted {
 fn notice<'a>(away: impl Iterator<Item = &'a str>) -> String {
     match away.collect::<Vec<_>>().as_slice() {
         [] => String::new(),
-        [name] => format!("node {name} is down: what happens there is told when it is back"),
-        names => format!("nodes {} are down: what happens there is told when they are back", names.join(", ")),
+        [name] => format!("node {name} is down: its events are reported when it is back"),
+        names => format!("nodes {} are down: their events are reported when they are back", names.join(", ")),
     }
 }
 
@@ -311,7 +311,7 @@ mod tests {
         let past = events.next().await.unwrap().unwrap();
         assert_eq!(
             (past.notice.as_str(), past.ids),
-            ("node host-m1 is down: what happens there is told when it is back", vec!["svc1".to_owned()])
+            ("node host-m1 is down: its events are reported when it is back", vec!["svc1".to_owned()])
         );
         let tasks: Vec<&TaskFacts> = past.events.iter().filter_map(task_of).collect();
         assert_eq!(tasks.iter().map(|task| task.node_name.as_str()).collect::<Vec<_>>(), ["host-m1"]);

@@ -1,6 +1,6 @@
-//! Writers, gathered in rounds. While one transaction is being committed, whoever comes meanwhile waits for the lock; then
-//! all decide one after the other, each on what those before it are about to make, and are committed together. So what
-//! was checked (a name, a port) is still so when it is stored, and many writers cost as many disk writes as one.
+//! Group commit for control API writes. While one transaction is being committed, new writers wait for the lock; they
+//! then decide in order, each seeing the pending changes of those before it, and are committed as one batch. So what
+//! was checked (a name, a port) still holds when it is stored, and many writers cost as many disk writes as one.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -21,21 +21,22 @@ use crate::store::{ObjectId, ProposeError, View, check_level};
 const ATTEMPTS: usize = 20;
 /// So many refusals are remembered.
 const REFUSED_MAX: usize = 200;
-/// With so many bytes a round takes nobody else. What has more by itself is committed alone.
+/// A batch of this size accepts no more writers. A larger change is committed alone.
 const ROUND_BYTES_MAX: usize = 1 << 20;
 
-/// What is being written. Held by who decides, and by who commits.
+/// State of the group commit, locked while deciding and while committing.
 #[derive(Default)]
 pub(super) struct Writing {
     round: Option<Round>,
-    /// What was submitted, and nobody knows yet what has become of it.
+    /// A submitted transaction whose outcome is still unknown.
     unsettled: Option<StoreTransaction>,
-    /// The allocator's turn, where that may give out addresses and ports.
+    /// The allocation lock, if that transaction may allocate addresses and ports.
     turn: Option<OwnedMutexGuard<()>>,
     refused: Refused,
 }
 
-/// What was refused lately, by the names of the requests: one that comes again is not carried out because it could be by now.
+/// Recent rejections by idempotency key, so that a retried request is not executed just because it would succeed by
+/// now.
 #[derive(Default)]
 struct Refused(VecDeque<(String, Error)>);
 
@@ -52,7 +53,7 @@ impl Refused {
     }
 }
 
-/// Calls for who settles what is left, unless there is nothing.
+/// On drop, wakes the task that resolves abandoned proposals, unless disarmed.
 struct Left<'a>(Option<&'a Notify>);
 
 impl Drop for Left<'_> {
@@ -65,25 +66,25 @@ impl Drop for Left<'_> {
 
 /// What several calls want to be committed as one.
 struct Round {
-    /// The stored state with what they want, as far as it is `foreseen`. Its version is that of the stored one: which one theirs will have is not
-    /// known yet, so that nobody may change what another of them has changed.
-    /// Gone when it is submitted: the store would have to copy whatever it changes of what is looked at.
+    /// The stored state plus the batch's `foreseen` actions. It keeps the stored version, since the new one is not
+    /// known yet, so no member may change an object that another has changed. Dropped on submit: the store would have
+    /// to copy whatever it changes of a shared view.
     view: Option<View>,
-    /// So many of the transaction's actions. Those of whoever is the last are never needed.
+    /// How many of the transaction's actions are applied to `view`. Those of the last writer are never needed.
     foreseen: usize,
     transaction: StoreTransaction,
     bytes: usize,
     changed: BTreeSet<ObjectId>,
-    /// Gone with the last of them: then nobody wants it any more.
+    /// Dropped with the last waiter; the batch is then abandoned.
     members: Weak<Members>,
 }
 
-/// Whoever waits for a round.
+/// State shared by the calls that wait for a batch.
 struct Members {
     outcome: OnceLock<Result<u64, ProposeError>>,
     /// They may give out addresses and ports.
     gives: bool,
-    /// Held until what they give out is submitted, or nobody wants it any more.
+    /// Held until their allocations are submitted or abandoned.
     turn: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
@@ -94,7 +95,7 @@ enum Need<'a> {
     BlobsCalled(&'a str),
     /// Anything of the state.
     State,
-    /// That, and the allocator's turn.
+    /// Any state, and the allocation lock.
     Turn,
 }
 
@@ -125,7 +126,7 @@ impl ControlService {
         self.change(Need::State, decide).await
     }
 
-    /// The same for who looks at nothing but the secrets and configs of one name.
+    /// The same for a call that reads only the secrets and configs of one name.
     pub(super) async fn write_blob_called<T: Serialize + DeserializeOwned + Send>(
         &self,
         name: &str,
@@ -134,7 +135,7 @@ impl ControlService {
         self.change(Need::BlobsCalled(name), decide).await
     }
 
-    /// The same for who gives out addresses or ports: the allocator gives none meanwhile.
+    /// The same for a call that allocates addresses or ports: the allocator is locked out meanwhile.
     pub(super) async fn write_endpoint<T: Serialize + DeserializeOwned + Send>(
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
@@ -151,7 +152,7 @@ impl ControlService {
         let request_id = idempotency::next_change();
         let mut decide = |view: &View| {
             if let Some(answer) = view.answer(&request_id).and_then(idempotency::read) {
-                tracing::info!(request_id, "the request came again: it has been carried out");
+                tracing::info!(request_id, "repeated request: returning the stored response");
                 return Decision::Answer(Ok(answer));
             }
             match decide(view) {
@@ -196,7 +197,7 @@ impl ControlService {
                     result
                 }
             };
-            // Who waits for the lock now is in the round before this call has it again.
+            // Calls that wait for the lock now join the batch before this call gets it again.
             drop(writing);
             match self.outcome(&members).await {
                 Ok(version) => {
@@ -207,11 +208,11 @@ impl ControlService {
                 Err(error) => return Err(refusal(&error)),
             }
         }
-        Err(Error::new(ErrorKind::OutOfSequence, "the object is being changed all the time; try again"))
+        Err(Error::new(ErrorKind::OutOfSequence, "too many concurrent changes to the object; try again"))
     }
 
-    /// The lock on what is written; for who gives out addresses with the allocator's turn, unless the present round has it.
-    /// Nobody waits for that with the lock: the others would, too.
+    /// Takes the write lock and, for a call that allocates, the allocation lock unless the current batch holds it. It
+    /// never waits for the allocation lock while holding the write lock, which would block other writers.
     async fn lock(&self, gives: bool) -> Result<(MutexGuard<'_, Writing>, Option<OwnedMutexGuard<()>>), Error> {
         let mut turn = None;
         loop {
@@ -233,14 +234,14 @@ impl ControlService {
         }
     }
 
-    /// The round that takes changes now.
+    /// The batch that currently accepts changes.
     async fn round<'a>(
         &self,
         writing: &'a mut Writing,
         gives: bool,
         turn: Option<OwnedMutexGuard<()>>,
     ) -> Result<(&'a mut Round, Arc<Members>), Error> {
-        // One that was submitted, by a call that has ended since, takes nobody else.
+        // A batch that was submitted by a call that has since ended accepts no more writers.
         let open = writing.round.as_ref().filter(|round| round.view.is_some());
         let members = open.and_then(|round| round.members.upgrade());
         let members = members.filter(|members| writing.unsettled.is_none() && (!gives || members.gives));
@@ -274,7 +275,7 @@ impl ControlService {
         Ok((round, members))
     }
 
-    /// What has become of the round. The first of its members that asks commits it.
+    /// The outcome of the batch. The first member that calls this commits it.
     async fn outcome(&self, members: &Members) -> Result<u64, ProposeError> {
         if members.outcome.get().is_none() {
             let mut writing = self.writing.lock().await;
@@ -285,8 +286,8 @@ impl ControlService {
         members.outcome.get().cloned().unwrap_or(Err(ProposeError::NoQuorum))
     }
 
-    /// Commits the round, if there is one and somebody waits for it. Returns the allocator's turn, if it had that and it is
-    /// known what has become of the round.
+    /// Commits the batch, if there is one and a call waits for it. Returns the allocation lock, if the batch held it
+    /// and its outcome is known.
     async fn commit(&self, writing: &mut Writing) -> Option<OwnedMutexGuard<()>> {
         let members = writing.round.as_ref()?.members.upgrade();
         if let (Some(members), Some(round)) = (members, &mut writing.round) {
@@ -296,14 +297,14 @@ impl ControlService {
             let transaction = round.transaction.clone();
             // Where this call ends here, the others of the round submit it again, and it counts once.
             let outcome = self.submit(&mut writing.unsettled, transaction).await;
-            // Nobody else writes an outcome: whoever does holds the lock.
+            // No other outcome can be set: setting one requires the lock.
             let _ = members.outcome.set(outcome);
         }
         writing.round = None;
         if writing.unsettled.is_none() { writing.turn.take() } else { None }
     }
 
-    /// Settles what nobody waits for any more, or no majority has answered: until then the allocator has no turn.
+    /// Resolves proposals that were abandoned or got no quorum. The allocator is locked out until then.
     pub(super) async fn settle_what_is_left(&self) {
         loop {
             self.left.notified().await;
@@ -319,8 +320,7 @@ impl ControlService {
         }
     }
 
-    /// An earlier transaction may be committed yet: what it makes has to be there before anybody looks whether a name is
-    /// free.
+    /// An earlier transaction may still be committed: its objects must be visible before any check that a name is free.
     async fn settle(&self, unsettled: &mut Option<StoreTransaction>) -> Result<(), Error> {
         let Some(earlier) = unsettled.clone() else { return Ok(()) };
         match self.submit(unsettled, earlier).await {
@@ -371,7 +371,8 @@ impl Round {
         }
     }
 
-    /// On which the next one decides. Each change of it copies a part of the stored one, so it gets none before somebody needs it.
+    /// The view for the next writer. Each change copies part of the stored view, so actions are applied only when a
+    /// writer needs them.
     fn view(&mut self, need: Need<'_>, now_ns: i64) -> &View {
         let unseen = self.transaction.actions.get(self.foreseen..).unwrap_or_default();
         let view = self.view.get_or_insert_default();

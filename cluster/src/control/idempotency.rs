@@ -1,5 +1,5 @@
-//! The name under which a call's changes are remembered: a call that comes again, because its answer was lost with a leader,
-//! is answered again and not carried out again.
+//! Idempotency keys for control calls: a call that is retried because its response was lost in a leader change gets the
+//! stored response and is not executed again.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -7,14 +7,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::Request;
 
-/// Name of the metadata entry with which the manager that a call has entered by names it.
+/// The metadata entry in which the manager that first received a call puts its idempotency key.
 pub(crate) const REQUEST_METADATA: &str = "skep-request";
 
 tokio::task_local! {
     static CALL: Name;
 }
 
-/// Of a call, with the number of changes that it has made: there may be several.
+/// A call's key, with the number of changes that it has made so far.
 pub(super) struct Name {
     name: Option<String>,
     changes: AtomicU32,
@@ -27,7 +27,7 @@ impl Name {
         Self { name, changes: AtomicU32::new(0) }
     }
 
-    /// What `work` gives; its changes have this name.
+    /// Runs `work`; its changes use this key.
     pub(super) async fn scope<W: Future>(self, work: W) -> W::Output {
         CALL.scope(self, work).await
     }

@@ -1,5 +1,5 @@
-//! Whatever clients do at the same time, and however late or lost the answers of the managers are: there is an order of all
-//! calls, each at one moment between its beginning and its end, in which their answers are right.
+//! Linearizability tests of the control API: with concurrent clients and delayed or lost responses, there is an order
+//! of all calls, each taking effect between its start and end, in which the responses are correct.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,5 @@
-//! What nodes log in to registries with. It comes with a service, and is kept beside it: once for each account at a registry,
-//! so that another password reaches every service that uses the account, and replaces no task.
+//! Registry credentials of services. They arrive with a service but are stored separately, once per registry account,
+//! so that a new password reaches every service that uses the account without replacing tasks.
 
 use base64::Engine;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -19,7 +19,7 @@ const NO_ACCOUNTS: [&str; 5] = ["", "_json_key", "_json_key_base64", "gitlab-ci-
 #[serde(default)]
 struct Account {
     username: String,
-    /// The registry has just refused them. No client of docker's says so.
+    /// The registry has just rejected these credentials. Docker clients never set this.
     refused: bool,
 }
 
@@ -66,7 +66,7 @@ fn holding(mut login: Blob, header: &[u8], now_ns: i64) -> Option<Blob> {
         return None;
     }
     login.version += 1;
-    // Nobody goes back to another password.
+    // Old passwords are not kept for rollback.
     login.versions = vec![BlobVersion { number: login.version, created_at_ns: now_ns, data: header.to_vec().into() }];
     Some(login)
 }
@@ -89,8 +89,8 @@ pub(super) fn renew(view: &View, name: &str, header: &[u8], now_ns: i64) -> Resu
     Ok(logins.filter_map(|login| holding(Blob::clone(login), header, now_ns)).map(update).collect())
 }
 
-/// Removes the credentials that nobody uses once `changed` is as it is here: no service, and no task that is as its service
-/// was before.
+/// Removes the credentials that are unused once `changed` is applied: by any service, and by any task that still has an
+/// earlier spec.
 pub(super) fn unused<'a>(view: &'a View, changed: &'a Service) -> impl Iterator<Item = StoreAction> + 'a {
     let services = move || {
         let others = view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| other.id != changed.id);
@@ -108,7 +108,7 @@ pub(super) fn unused<'a>(view: &'a View, changed: &'a Service) -> impl Iterator<
     unused.map(|login| remove(ObjectKind::Blob, login.id.clone()))
 }
 
-/// `ACCOUNT@REGISTRY`. What is no account's is the service's own, and so is what may be a password of before.
+/// `ACCOUNT@REGISTRY`. Tokens without an account, and passwords that may be outdated, are stored per service.
 fn name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let json = GeneralPurpose::new(&base64::alphabet::URL_SAFE, config).decode(header.trim()).ok();

@@ -1,4 +1,5 @@
-//! The control API: what users ask of the swarm. Runs on the leader; every call sees all that was committed before it.
+//! The control API, which serves users' requests to the swarm. It runs on the leader; reads are linearizable: every
+//! call sees all that was committed before it.
 
 mod attachments;
 mod container;
@@ -85,11 +86,11 @@ pub(crate) struct ControlService {
     surroundings: Surroundings,
     streams: Arc<Streams>,
     writing: Arc<tokio::sync::Mutex<group_commit::Writing>>,
-    /// Something was submitted, and nobody waits for what becomes of it.
+    /// Signals that a proposal was submitted and its caller no longer waits for the outcome.
     left: Arc<tokio::sync::Notify>,
     /// Taken after `writing` by calls that give out addresses or ports.
     giving: Turn,
-    /// Only in a trial: saves reading a network's addresses again for each service that is created.
+    /// Only in a dry run: avoids reading a network's addresses again for each created service.
     trial_addresses: Option<Arc<std::sync::Mutex<crate::allocator::AddressCache>>>,
     stop: CancellationToken,
 }
@@ -127,19 +128,19 @@ impl ControlService {
         Self { outside: Some(outside), ..self }
     }
 
-    /// With the place where the nodes tell what their tasks use.
+    /// Sets the registry through which nodes report their tasks' resource usage.
     pub(crate) fn with_looks(self, looks: Looks) -> Self {
         Self { looks, ..self }
     }
 
-    /// What the allocator has to hold, too, while it gives out addresses and ports.
+    /// The lock that the allocator must also hold while it allocates addresses and ports.
     pub(crate) fn turn(&self) -> Turn {
         self.giving.clone()
     }
 
-    /// Settles what its callers leave behind until `stop`; then waits until none of its streams is fed any more.
+    /// Resolves proposals abandoned by their callers until `stop`; then waits for all streams to end.
     pub(crate) async fn run(self) {
-        // Cancel safe: who leads next knows what was committed.
+        // Cancel safe: the next leader knows what was committed.
         tokio::select! {
             () = self.stop.cancelled() => {}
             () = self.settle_what_is_left() => {}
@@ -162,7 +163,7 @@ fn refusal(error: &ProposeError) -> Error {
         ProposeError::TooLarge { .. } => Error::bad_argument(error.to_string()),
         ProposeError::NotYet(_) => Error::conflict(error.to_string()),
         ProposeError::Full(_) => Error::new(ErrorKind::Unavailable, error.to_string()),
-        // Whoever leads now has to be found first: for the user that is the same as none.
+        // The new leader has to be found first: to the user that is the same as no leader.
         ProposeError::NotLeader { .. } => {
             Error::new(ErrorKind::NoQuorum, ProposeError::NoQuorum.to_string()).untouched()
         }
@@ -172,7 +173,7 @@ fn refusal(error: &ProposeError) -> Error {
     }
 }
 
-/// Somebody would overwrite what he has not read.
+/// The error for an update that is based on an outdated version.
 fn out_of_sequence(what: &str) -> Error {
     let words =
         format!("update out of sequence: {what} was changed since it was read: read it again, and repeat the change");

@@ -1,4 +1,4 @@
-//! Checks the networks that users ask for: by themselves, against the others, and against what the nodes reach.
+//! Validates network specs: on their own, against other networks, and against the nodes' addresses and routes.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -70,13 +70,13 @@ fn check_several(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
         ));
     }
     if spec.ipam.iter().any(|config| config.subnet.is_empty()) {
-        return Err(invalid("of several subnets none is chosen by itself: name each with --subnet"));
+        return Err(invalid("subnets are not chosen automatically when there are several: name each with --subnet"));
     }
     check_since(view, SEVERAL_SUBNETS_SINCE, "a network with several subnets")
         .map_err(|error| Error::conflict(error.to_string()))
 }
 
-/// An overlay's IPv6 subnet has room for the IPv4 addresses, and is nobody else's.
+/// An overlay's IPv6 subnet must have room for the IPv4 addresses and overlap no other.
 fn check_ipv6<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSpec) -> Result<(), Error> {
     if spec.ipv6_subnet.is_empty() {
         return Ok(());
@@ -97,7 +97,7 @@ fn check_ipv6<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSp
     Ok(())
 }
 
-/// A network that each node makes for itself, with settings that it has.
+/// Validates a node-local network, which each node creates from its own configuration.
 fn check_nodes_own(spec: &NetworkSpec) -> Result<(), Error> {
     if !["macvlan", "ipvlan", "bridge"].contains(&spec.driver.as_str()) {
         return Err(invalid(format!(
@@ -114,7 +114,7 @@ fn check_nodes_own(spec: &NetworkSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// To containers on such a network, the node would be gone, and answers of published ports would go astray.
+/// Containers on such a network could not reach the node, and replies from published ports would be misrouted.
 fn check_no_node_is_in(view: &View, config: &IpamConfig) -> Result<(), Error> {
     let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
     let is_in = |address: &str| address.parse::<Ipv4Addr>().is_ok_and(|address| subnet.contains(&address));
@@ -129,7 +129,7 @@ fn check_no_node_is_in(view: &View, config: &IpamConfig) -> Result<(), Error> {
     Ok(())
 }
 
-/// Containers on such a network would lose sight of what is there, and answers to it would end on the overlay.
+/// Containers on such a network could not reach the routed range, and replies to it would end on the overlay.
 fn check_no_node_reaches(view: &View, config: &IpamConfig) -> Result<(), Error> {
     let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
     for node in view.nodes().values().filter(|node| !node.is_down()) {
@@ -150,8 +150,8 @@ fn routes(node: &Node) -> impl Iterator<Item = Ipv4Net> {
     routes.filter_map(|route| route.parse::<Ipv4Net>().ok()).filter(|route| route.prefix_len() > 1)
 }
 
-/// The same for a node that has come since the networks were made, in words: what runs there stays. The networks' subnets
-/// are `taken`.
+/// Describes a route conflict of a node that joined after the networks were created; its tasks keep running. `taken`
+/// holds the networks' subnets.
 pub(super) fn clash(node: &Node, taken: &[(Ipv4Net, &str)]) -> Option<String> {
     routes(node).find_map(|route| {
         let (subnet, network) = taken.iter().find(|(subnet, _)| subnet::overlap(&route, subnet))?;
@@ -168,7 +168,7 @@ fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
     {
         return Err(invalid(format!("invalid MTU {mtu:?}: it is between {MTU_MIN} and {MTU_MAX}")));
     }
-    // Most of them are to keep something out, and would not.
+    // Most bridge options restrict traffic, and would have no effect here.
     let of_bridges = |option: &&String| option.starts_with("com.docker.network.bridge.");
     match spec.driver_options.keys().find(of_bridges) {
         Some(option) => Err(invalid(format!("option {option} is for networks with --driver bridge"))),

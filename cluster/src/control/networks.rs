@@ -1,4 +1,4 @@
-//! Networks.
+//! Control API for networks: create, list, inspect and remove.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ impl ControlService {
         Ok(CreateNetworkResponse { network: Some(network.into()) })
     }
 
-    /// Waits a while for networks that are being removed and have addresses of this one: they keep them until their last task is
-    /// gone. And for the mesh's network of before, as no node carries two.
+    /// Waits a while for networks that are being removed and overlap this one: they keep their addresses until their
+    /// last task is gone. Also waits for the previous ingress network, as no node can have two.
     async fn await_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
         let wanted = subnet::taken(std::iter::once((asked.ipam.as_slice(), "")));
         let holder = |view: &View| {
@@ -46,7 +46,7 @@ impl ControlService {
         Err(Error::in_use(format!("{in_use}, which is being removed: try again when its tasks have stopped")))
     }
 
-    /// Its id. Addresses it gets from the allocator.
+    /// Stores the network and returns its ID. The allocator assigns its addresses.
     pub(super) async fn make_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
         let asked = request.spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
         spec::check_room("a network", &asked)?;
@@ -58,7 +58,7 @@ impl ControlService {
             let network = Network { id: id.as_str().into(), spec: wanted, ..Network::default() };
             Ok((vec![create(network)], id.clone()))
         });
-        // Another one than `id` where the request came again.
+        // Differs from `id` if the request is a retry.
         made.await
     }
 
@@ -108,7 +108,7 @@ impl ControlService {
         Ok(RemoveNetworkResponse { id: id.into() })
     }
 
-    /// Waits for the allocator. A network that it cannot serve is taken back, so that nothing is left of a refusal.
+    /// Waits for the allocator. If allocation fails, the network is removed, so that the error leaves nothing behind.
     async fn allocated(&self, id: &str) -> Result<Network, Error> {
         let mut views = self.store.watch();
         let decided = |view: &View| {

@@ -1,4 +1,4 @@
-//! Nodes: what is stored of them, and how raft sees the managers among them.
+//! Control API for nodes: list, inspect, update and remove, with the managers' Raft status.
 
 use std::sync::Arc;
 
@@ -78,7 +78,7 @@ impl ControlService {
                         node.id
                     )));
                 }
-                // After a change of the leader, who is alive is not known to be so until it registers again.
+                // After a leader change, a live node is not known to be alive until it registers again.
                 if !node.is_down() && node.has_come() && !request.force {
                     return Err(Error::conflict(format!(
                         "node {} is not down and can't be removed: have it leave (\"skep swarm leave\" there), or use --force",
@@ -100,7 +100,7 @@ impl ControlService {
         Ok(RemoveNodeResponse { id: id.into() })
     }
 
-    /// Returns when a node that is to be a worker is one, or has had its time for it.
+    /// Waits until a node that is being demoted is a worker, or the timeout passes.
     async fn see_demotion_through(&self, reference: &str) {
         let mut views = self.store.watch();
         let is_through = |view: &Arc<View>| !refs::node(view, reference).is_ok_and(|node| is_being_demoted(&node));
@@ -124,7 +124,7 @@ impl ControlService {
         };
         let mut views = self.store.watch();
         let all_vote = views.wait_for(|view| !view.nodes().values().any(|other| is_promoted(other)));
-        // Whose vote does not come is not counted.
+        // A manager that does not become a voter in time is not counted.
         let _ = self.surroundings.clock.limit(self.timing.request(), all_vote).await;
         raft.meet_voters().await;
     }
@@ -134,7 +134,7 @@ impl ControlService {
     }
 
     fn check_demotion(&self, view: &View, node: &Node) -> Result<(), Error> {
-        // One that never came, because its `join` was interrupted, leads nobody.
+        // A node that never registered, because its `join` was interrupted, does not count as a manager.
         let leads = |other: &Node| other.spec.desired_role == NodeRole::Manager && other.description.is_some();
         let others = view.nodes().values().filter(|other| other.id != node.id && leads(other));
         if others.count() == 0 {
@@ -157,8 +157,8 @@ impl ControlService {
         Ok(())
     }
 
-    /// Who leads and who is reachable is never stored: raft knows it best. That a manager has its vote is noted when the
-    /// change of the membership is through: whoever counted on it before could stop one manager too many.
+    /// Adds leadership and reachability, which come from Raft and are never stored. A manager is shown as a voter only
+    /// once the membership change is complete: an operator who relied on it earlier could stop one manager too many.
     pub(super) fn with_raft(&self, node: &Node) -> api::Node {
         let mut node = node.clone();
         let Some(raft) = &self.raft else { return node.into() };
@@ -190,7 +190,7 @@ fn taken(view: &View) -> Vec<(Ipv4Net, &str)> {
     subnet::taken(networks.map(|network| (network.ipam.as_slice(), network.name())))
 }
 
-/// The node with what is in its networks' way, where its state has no reason of its own.
+/// Sets a route conflict as the node's status message, unless it already has one.
 fn with_clash(mut node: api::Node, clash: Option<String>) -> api::Node {
     if let Some((status, clash)) = node.status.as_mut().zip(clash)
         && status.message.is_empty()

@@ -1,4 +1,4 @@
-//! All that is in the swarm, and then what changes of it: for whoever shows it.
+//! Watch stream of the whole swarm for user interfaces: a full snapshot, then deltas.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -42,7 +42,7 @@ fn whole(view: &View) -> WatchSwarmResponse {
     }
 }
 
-/// What differs from an older state; `None` if nothing does that is told.
+/// The changes since an older state; `None` if nothing reported has changed.
 fn news(before: &View, view: &View) -> Option<WatchSwarmResponse> {
     let Some(changed) = view.changed_since(before.version()) else { return Some(whole(view)) };
     let mut gone_ids = Vec::new();

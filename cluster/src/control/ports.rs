@@ -1,4 +1,4 @@
-//! Who else has a port that a service is to publish: the swarm itself, another service, or a node's own program.
+//! Detects conflicts of a service's published ports with the swarm itself, other services and processes on the nodes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use crate::error::Error;
 use crate::model::{DATA_PATH_PORT_DEFAULT, NODE_PORT, PortConfig, PortProtocol};
 use crate::store::View;
 
-/// Within so many milliseconds a node has told that a container's ports are free.
+/// Milliseconds within which a node reports that a container's ports are free.
 const REPORT_MS: u64 = 500;
 
 /// Checks the ports that a service is to have; `own`: its id on an update.
 ///
 /// # Errors
-/// Who has one of them, or why it cannot be had.
+/// What holds one of the ports, or why it is unavailable.
 pub(super) fn check(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     check_own_ports(view, ports, own)?;
     check_listeners(view, ports, own)?;
@@ -37,8 +37,8 @@ pub(super) fn check(view: &View, ports: &[PortConfig], own: Option<&str>) -> Res
 }
 
 impl ControlService {
-    /// Waits a moment where a node is said to have one of the ports: who has just removed a container there may be here before the
-    /// node's word of it. `own` names the service on an update.
+    /// Waits briefly if a node is reported to use one of the ports: a client that has just removed a container there
+    /// may arrive before the node's report. `own` names the service on an update.
     pub(super) async fn outwait_listeners(&self, ports: &[PortConfig], own: Option<&str>) {
         let is_free = |view: &Arc<View>| check_listeners(view, ports, own).is_ok();
         if !is_free(&self.store.view()) {

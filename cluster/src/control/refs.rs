@@ -1,4 +1,4 @@
-//! Finds what a user means: an id, a name, or the beginning of one id.
+//! Resolves object references: an ID, a name, or a unique ID prefix.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! What became of the runs of a job that the clock starts, told from its tasks.
+//! The run history of a scheduled job, derived from its tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +44,7 @@ fn run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
     }
 }
 
-/// The worst that became of a place counts; a second try that ended well makes up for the first.
+/// The worst outcome of any slot counts; a successful retry cancels an earlier failure.
 fn state(view: &View, tasks: &[&Task]) -> TaskState {
     let completed: BTreeSet<_> = tasks.iter().filter(|task| task.has_completed()).map(|task| task.place()).collect();
     let open: Vec<&&Task> = tasks.iter().filter(|task| !completed.contains(&task.place())).collect();

@@ -1,4 +1,4 @@
-//! Secrets and configs. The words are Docker's.
+//! Control API for secrets and configs. The error messages are Docker's.
 
 use bytes::Bytes;
 use skep_common::names;
@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::model::{Blob, BlobKind, BlobVersion, Service};
 use crate::store::{View, create, remove};
 
-/// The only thing that makes a text of a template.
+/// The only supported template driver.
 const TEMPLATE_DRIVER: &str = "golang";
 
 pub(super) fn check_data(kind: BlobKind, name: &str, data: &[u8]) -> Result<(), Error> {
@@ -55,7 +55,7 @@ impl ControlService {
             Some(_) => Err(Error::conflict(format!("{kind} {} already exists", blob.name()))),
             None => Ok((vec![create(blob.clone())], id.clone())),
         });
-        // Another one than `id` where the request came again.
+        // Differs from `id` if the request is a retry.
         Ok(CreateBlobResponse { id: made.await? })
     }
 
@@ -84,7 +84,7 @@ impl ControlService {
     }
 }
 
-/// As users get it: without what it holds, or with what the version in force does.
+/// The API form: without data, or with the data of the current version only.
 fn shown(blob: &Blob, with_data: bool) -> api::Blob {
     let mut blob = blob.clone();
     for version in blob.versions.iter_mut().filter(|version| !with_data || version.number != blob.version) {

@@ -1,4 +1,4 @@
-//! Services and their tasks.
+//! Control API for services and their tasks.
 
 use std::collections::BTreeSet;
 use std::mem::discriminant;
@@ -47,7 +47,7 @@ impl ControlService {
             check_free(view, &wanted)?;
             let now_ns = self.surroundings.clock.now_ns();
             let login = logins::settle(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
-            // Written down, so that it stays what it is for services that an older release made.
+            // Stored explicitly, so that services created by an older release keep their behaviour.
             if self.store.level() >= BACK_OFF_SINCE {
                 let restart = wanted.task.restart.get_or_insert_default();
                 restart.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
@@ -65,7 +65,7 @@ impl ControlService {
             }?);
             Ok((login.into_iter().chain([made]).collect(), id.clone()))
         });
-        // Another one than `id` where the request came again.
+        // Differs from `id` if the request is a retry.
         let id = made.await?;
         Ok(CreateServiceResponse { service: self.stored(&id) })
     }
@@ -317,13 +317,13 @@ fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec, now_ns: i64) 
     let kind = |spec: &ServiceSpec| (discriminant(&spec.mode), spec.schedule.is_some());
     if kind(previous) != kind(&wanted) {
         return Err(Error::not_supported(format!(
-            "service mode change is not allowed: remove service {}, and make it anew",
+            "service mode change is not allowed: remove service {} and create it again",
             stored.name()
         )));
     }
     if previous.annotations.name != wanted.annotations.name {
         return Err(Error::not_supported(format!(
-            "renaming services is not supported: make service {}, and remove {}",
+            "renaming services is not supported: create service {}, and remove {}",
             wanted.annotations.name,
             stored.name()
         )));
@@ -349,7 +349,7 @@ pub(crate) fn counts(view: &View, service: &Service) -> ServiceCounts {
     ServiceCounts { running, desired, completed: completed.len() as u64 }
 }
 
-/// The service's ports of the routing mesh at which nodes lead nobody to it, as programs of theirs listen there.
+/// The service's routing mesh ports that a node does not forward because a local process listens on them.
 fn kept_ports(view: &View, service: &Service) -> impl Iterator<Item = KeptPort> {
     let meshed = service.allocated_ports().iter().filter(|port| port.is_ingress());
     let meshed: BTreeSet<(PortProtocol, u32)> = meshed.map(|port| (port.protocol, port.published_port)).collect();
@@ -364,7 +364,7 @@ fn kept_ports(view: &View, service: &Service) -> impl Iterator<Item = KeptPort> 
     })
 }
 
-/// A list is for looking at; credentials are only needed by who changes the service.
+/// Lists omit credentials; only a client that updates the service needs them.
 fn without_credentials(service: &Service) -> Service {
     let mut service = service.clone();
     for spec in std::iter::once(&mut service.spec).chain(&mut service.previous_spec) {

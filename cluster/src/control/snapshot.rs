@@ -1,4 +1,4 @@
-//! The whole state, for `swarm snapshot save`.
+//! Streams an encrypted backup of the whole state, for `swarm snapshot save`.
 
 use futures::StreamExt;
 

@@ -1,4 +1,4 @@
-//! Checks the services that users ask for, and all names and sizes, before anything is stored. The words are Docker's.
+//! Validates service specs, and all names and sizes, before anything is stored. The error messages are Docker's.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,7 +29,7 @@ const COPIES_BYTES_MAX: u64 = 1 << 30;
 /// What an idle connection may be given, in nanoseconds. Kernels count in so few bits that more could come out as less.
 const IDLE_TIMEOUT_NS: RangeInclusive<i64> = 1_000_000_000..=30 * 24 * 3600 * 1_000_000_000;
 
-/// The refusal of what cannot be.
+/// A `BadArgument` error.
 pub(super) fn invalid(text: impl Into<String>) -> Error {
     Error::bad_argument(text)
 }
@@ -78,10 +78,11 @@ fn check_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
     )))
 }
 
-/// Keeps what every manager has in memory small, and often nodes, too: `asked` with all of its labels and options.
+/// Limits the encoded size of `asked` with its labels and options: every manager holds it in memory, and often nodes do
+/// too.
 ///
 /// # Errors
-/// It is too much.
+/// If it is too large.
 pub(super) fn check_room(what: &str, asked: &impl Message) -> Result<(), Error> {
     let bytes = asked.encoded_len() as u64;
     if bytes <= SPEC_BYTES_MAX {
@@ -168,12 +169,12 @@ fn check_autoscale(spec: &ServiceSpec) -> Result<(), Error> {
         || !(limits.min_replicas..=REPLICAS_MAX).contains(&limits.max_replicas)
     {
         return Err(invalid(format!(
-            "autoscale: from {} to {} tasks is no range: it begins at 1 and ends at {REPLICAS_MAX} at most",
+            "autoscale: invalid range of {} to {} tasks: it must be ascending, and within 1 to {REPLICAS_MAX}",
             limits.min_replicas, limits.max_replicas
         )));
     }
     if limits.cpu_percent == 0 && limits.memory_percent == 0 {
-        return Err(invalid("autoscale: name the load to keep, --autoscale-cpu or --autoscale-memory"));
+        return Err(invalid("autoscale: specify a target load with --autoscale-cpu or --autoscale-memory"));
     }
     let resources = &spec.task.resources;
     if limits.memory_percent > 0 && resources.limits.memory_bytes == 0 && resources.reservations.memory_bytes == 0 {
@@ -385,7 +386,8 @@ fn check_idle_timeout(endpoint: &EndpointSpec) -> Result<(), Error> {
     }
     if endpoint.mode == EndpointMode::Dnsrr {
         return Err(invalid(
-            "EndpointSpec: in dnsrr mode nothing stands between clients and tasks that knows an idle timeout",
+            "EndpointSpec: an idle timeout cannot be used in dnsrr mode: there is no load balancer between clients \
+             and tasks",
         ));
     }
     // Only IPVS counts connections, and it has one time-out for those of all services.

@@ -1,4 +1,4 @@
-//! The swarm's own settings and join tokens.
+//! Control API for the swarm's settings, join tokens, unlock key and root CA rotation.
 
 use skep_common::duration::{self, nanoseconds};
 use tonic::Request;
@@ -51,7 +51,7 @@ impl ControlService {
         self.write(|view| {
             let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
             let stored = cluster.meta.version;
-            // A rotation alone overwrites nothing that somebody might have read before.
+            // A rotation alone overwrites nothing that a client may have read, so it needs no version check.
             if request.spec.is_some() && request.version != stored {
                 return Err(out_of_sequence("the swarm"));
             }

@@ -1,4 +1,4 @@
-//! Every refusal is of the kind on which its callers branch, and still is behind the wire.
+//! Tests that every control API error has the kind that callers branch on, also after crossing gRPC.
 
 use prost::Message;
 use skep_common::ErrorKind::{

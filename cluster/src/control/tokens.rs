@@ -1,4 +1,4 @@
-//! Join tokens with limits, beside those of the roles.
+//! Control API for join tokens with an expiry or a use limit, in addition to the two role tokens.
 
 use skep_common::duration;
 use tonic::Request;
@@ -21,7 +21,7 @@ impl ControlService {
         let request = request.into_inner();
         let life = request.expires_ns.map(|life| {
             duration::given(life)
-                .ok_or_else(|| Error::bad_argument("invalid lifetime of a join token: it has to be more than nothing"))
+                .ok_or_else(|| Error::bad_argument("invalid lifetime of a join token: it must be positive"))
         });
         let life = life.transpose()?;
         if request.uses == Some(0) || (request.uses.is_none() && life.is_none()) {
@@ -51,7 +51,7 @@ impl ControlService {
             cluster.limited_tokens.push(made.clone());
             Ok((vec![update(cluster)], made.id.clone()))
         });
-        // Another one than was made here where the request came again.
+        // Differs from the ID generated here if the request is a retry.
         let id = noted.await?;
         let noted = cluster(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == id);
         Ok(CreateJoinTokenResponse { token: Some(noted.unwrap_or(made)) })

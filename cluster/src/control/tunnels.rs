@@ -1,4 +1,4 @@
-//! Ways into the containers of tasks that run, and to the nodes themselves.
+//! Control API for tunnels into the containers of running tasks, and to nodes.
 
 use std::sync::Arc;
 
@@ -16,13 +16,13 @@ use crate::model::{NodeState, Service, Task, TaskId, TaskState};
 use crate::store::View;
 
 impl ControlService {
-    /// A way to what the first part names.
+    /// Opens a tunnel to the target that the first message names.
     ///
     /// # Errors
     /// If no such task runs, or its node cannot be reached.
     pub(super) async fn open_tunnel(&self, mut parts: Streaming<TunnelPart>) -> Result<Parts, Error> {
         let Some(Part::Open(target)) = parts.message().await?.and_then(|first| first.part) else {
-            return Err(Error::bad_argument("the tunnel leads nowhere"));
+            return Err(Error::bad_argument("the tunnel request has no target"));
         };
         if let Some(End::Examination(_)) = &target.end {
             let node = refs::node(&*self.read().await?, &target.r#ref)?;

@@ -1,7 +1,8 @@
-//! What becomes of a service's update, and of its way back, when it gets another specification or is led forwards or back. Pure.
+//! Pure functions that compute a service's update status and rollback spec when it gets a new spec, or is promoted,
+//! aborted or rolled back.
 //!
-//! Invariant: while an update is paused by a failure, or has a canary that nobody has promoted, no change makes its specification
-//! the previous one.
+//! Invariant: while an update is paused by a failure, or has an unpromoted canary, no change makes its spec the
+//! previous one.
 
 use super::spec;
 use crate::error::Error;
@@ -19,7 +20,7 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, no
     let redeploys = redeploys(view, stored, &service);
     let is_unproved = has_failed || has_unpromoted_canary(stored);
     match &stored.previous_spec {
-        // Back from an update leads what it has not finished, and not what else is changed meanwhile.
+        // A rollback undoes the unfinished update, not other changes made meanwhile.
         Some(before) if is_unproved || stored.phase() != Phase::Idle && !redeploys => {
             let mut back = before.clone();
             carry(&mut back.mode, &present.mode, &wanted.mode);
@@ -33,7 +34,7 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, no
             }
             service.previous_spec = Some(back);
         }
-        // Asking for the same again must not lose the way back to what was before.
+        // Submitting the same spec again must not overwrite the previous spec.
         _ if !present.has_same_settings(wanted) => {
             service.previous_spec_version = stored.spec_version;
             service.previous_spec = Some(present.clone());
@@ -57,7 +58,8 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, no
     Service { update_status, ..service }
 }
 
-/// Whether a change begins another update. Beside one that is not through, another placement does only if a task has to go for it.
+/// Whether a change starts a new update. During an unfinished one, a placement change does so only if a task must be
+/// replaced for it.
 fn redeploys(view: &View, stored: &Service, changed: &Service) -> bool {
     if stored.phase() == Phase::Idle {
         return replaces(&stored.spec, &changed.spec);
@@ -69,14 +71,14 @@ fn redeploys(view: &View, stored: &Service, changed: &Service) -> bool {
         || placed_alike != changed.spec && view.tasks_of_service(&stored.id).any(|task| has_to_go(task))
 }
 
-/// Gives the way back a setting that is changed now.
+/// Copies a setting that changes now into the rollback spec.
 fn carry<T: PartialEq + Clone>(back: &mut T, present: &T, wanted: &T) {
     if present != wanted {
         back.clone_from(wanted);
     }
 }
 
-/// The same port by port. What leads to where only the update's tasks listen is the update's.
+/// The same, port by port. A port whose target only the update's tasks listen on belongs to the update.
 fn carry_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted: &[PortConfig]) {
     let leads_as = |ports: &[PortConfig], new: &PortConfig| {
         ports.iter().any(|port| (port.protocol, port.target_port) == (new.protocol, new.target_port))
@@ -93,7 +95,8 @@ fn carry_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted: &[Por
     }
 }
 
-/// The way back with those of the service's own settings that are changed beside an update. What the update has changed is taken back.
+/// The rollback spec with the service-level settings that were changed during an update. The update's own changes are
+/// still undone.
 fn with_settings(mut back: ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) -> ServiceSpec {
     carry(&mut back.update, &present.update, &wanted.update);
     carry(&mut back.rollback, &present.rollback, &wanted.rollback);
@@ -110,7 +113,7 @@ fn with_settings(mut back: ServiceSpec, present: &ServiceSpec, wanted: &ServiceS
     back
 }
 
-/// Whether its update, under way or paused, has a canary that nobody has promoted.
+/// Whether its running or paused update has an unpromoted canary.
 fn has_unpromoted_canary(service: &Service) -> bool {
     let is_open = |status: &UpdateStatus| {
         matches!(status.state, UpdateState::Updating | UpdateState::Canary | UpdateState::Paused) && !status.promoted
@@ -118,8 +121,8 @@ fn has_unpromoted_canary(service: &Service) -> bool {
     canary(&service.spec) > 0 && service.update_status.as_ref().is_some_and(is_open)
 }
 
-/// Ports and versions of files that change beside an update are no part of it: clients and passwords have gone on. Limits are, as only
-/// the update's own tasks take them.
+/// Ports and secret or config versions that change during an update survive its rollback: clients and passwords have
+/// moved on. Resource limits do not, as only the update's own tasks get them.
 fn keep_on_the_way_back(back: &mut ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) {
     if back.endpoint == present.endpoint && back.task.networks == present.task.networks {
         back.endpoint.clone_from(&wanted.endpoint);
@@ -140,7 +143,7 @@ fn keep_on_the_way_back(back: &mut ServiceSpec, present: &ServiceSpec, wanted: &
 fn going_on(view: &View, stored: &Service, changed: &Service, has_failed: bool, now_ns: i64) -> Option<UpdateStatus> {
     let (status, present, wanted) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
-    // Who needs more tasks after an update has failed needs such as work.
+    // A user who scales up after a failed update needs tasks that work.
     let only_scales =
         present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() }.has_same_settings(wanted);
     let has_old_tasks =
@@ -195,7 +198,7 @@ pub(super) fn aborted(view: &View, stored: &Service, now_ns: i64) -> Result<Serv
     }
 }
 
-/// The service on its way back to its previous specification.
+/// The service with a rollback to its previous spec started.
 pub(super) fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &str) -> Result<Service, Error> {
     let Some(mut previous) = stored.previous_spec.clone() else {
         return Err(Error::conflict(format!(
@@ -226,7 +229,7 @@ pub(super) fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &
     Ok(service)
 }
 
-/// The refusal of a previous specification, which names something that the user has not asked for.
+/// The error for an invalid previous spec. It adds context, since the cause is not in the user's request.
 pub(super) fn no_way_back(service: &Service, error: &Error) -> Error {
     let name = service.name();
     let words = format!(

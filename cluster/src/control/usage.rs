@@ -1,4 +1,4 @@
-//! What the tasks of services and of nodes use, for `service top` and `node top`.
+//! Streams the resource usage of tasks, summed by service or node, for `service top` and `node top`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::store::{ProposeError, View};
 use crate::timing::usage_pauses;
 use crate::usage::Told;
 
-/// Whoever is slower than that reads late.
+/// Responses buffered; a slower client reads stale samples.
 const QUEUE: usize = 1;
 
 impl ControlService {

@@ -1,4 +1,4 @@
-//! Another version of a secret or a config in force, and what that does to the services.
+//! Updates and rolls back versions of secrets and configs, and propagates them to services.
 
 use std::collections::BTreeSet;
 
@@ -108,7 +108,7 @@ fn earlier(blob: &Blob, wanted: u64) -> Result<u64, Error> {
     }
 }
 
-/// The answer, as it is remembered.
+/// The response, as stored for retried requests.
 #[derive(Default, Serialize, Deserialize)]
 struct Answer {
     version: u64,
@@ -139,7 +139,7 @@ fn again_in_force(view: &View, blob: Blob, except: &[String], now_ns: i64) -> De
 fn put_in_force(view: &View, mut blob: Blob, is_new: bool, except: &[String], now_ns: i64) -> Decision {
     let mut answer = Answer { version: blob.version, service_ids: Vec::new() };
     let mut actions = Vec::new();
-    // What was in force until now is the way back of services that follow.
+    // The version that was current until now is the rollback target of services that track the current version.
     let mut needed = BTreeSet::from_iter(view.blobs().get(&blob.id).map(|before| before.version));
     for stored in view.services().values().filter(|service| !service.pending_delete) {
         let mut wanted = stored.spec.clone();
@@ -158,7 +158,7 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool, except: &[String], no
             continue;
         }
         let mut service = respecified(view, stored, wanted, now_ns);
-        // Whoever swaps a file may not even know of an update that is paused.
+        // A user who swaps a file may not know that an update is paused.
         if stored.phase() == Phase::Paused && !replaces(&stored.spec, &service.spec) {
             service.update_status.clone_from(&stored.update_status);
         }
@@ -177,7 +177,7 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool, except: &[String], no
     (actions, answer)
 }
 
-/// Whether who waits for the service learns if a template can be expanded, and is held up by nothing else.
+/// Whether a client that waits for the service learns if the template expands, and is blocked by nothing else.
 fn tries_template(view: &View, service: &Service, blob: &Blob) -> bool {
     if blob.template_driver.is_empty() || !follows(&service.spec.task.container, &blob.id) {
         return false;

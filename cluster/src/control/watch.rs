@@ -1,4 +1,4 @@
-//! A service with its tasks, and then what changes of them.
+//! Watch stream of one service and its tasks: a full snapshot, then deltas.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ impl ControlService {
         Ok(if request.parts { chunking::split(told) } else { told })
     }
 
-    /// What `tell` makes of the newest state and of the one that it saw before, until that is the last of it.
+    /// Streams what `tell` computes from the previous and the newest state, until `is_last` holds.
     pub(super) fn watched<T: Send + 'static>(
         &self,
         tell: impl Fn(Option<&View>, &View) -> Option<T> + Send + 'static,
@@ -88,7 +88,7 @@ fn news(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceRespon
     let is_gone = |task: &&TaskId| of_service(view, task).is_none() && of_service(before, task).is_some();
     let gone_task_ids: Vec<String> = changed.tasks.iter().filter(is_gone).map(ToString::to_string).collect();
     let has_task = |node: &&NodeId| view.tasks_of_node(node).any(|task| task.service_id == *id);
-    // A node is told with the first task that it gets.
+    // A node is sent with its first task.
     let node_ids: BTreeSet<&NodeId> =
         changed.nodes.iter().filter(has_task).chain(tasks.iter().map(|task| &task.node_id)).collect();
     let is_same = !changed.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();

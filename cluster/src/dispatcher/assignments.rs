@@ -1,4 +1,4 @@
-//! From one set of assignments to the next: the complete set first, then only what changed.
+//! Computes the assignment messages for a node: the complete set first, then deltas.
 
 use std::collections::BTreeMap;
 
@@ -56,8 +56,8 @@ impl Sent {
         self.sequence == 0
     }
 
-    /// Has the node's own assignments looked at next time though none has changed. What it reports itself concerns nobody,
-    /// and older versions of its tasks would stay in memory. So would what it holds for others.
+    /// Forces the node's own assignments to be recomputed next time. Its own status reports trigger no update, so old
+    /// versions of its tasks would stay in memory, as would the changes cached for other nodes.
     pub(crate) fn refresh(&mut self) {
         self.looked_at = 0;
         self.shared.clear();

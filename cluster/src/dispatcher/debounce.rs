@@ -1,17 +1,18 @@
-//! How long news is collected before it is passed on together.
+//! Debouncing: how long changes are collected before they are sent or committed as a batch.
 
 use std::time::{Duration, Instant};
 
 use crate::store::{Haste, View};
 
-/// So many times after a pause, or a change of a service, news is passed on soon: a single task is not to wait at each of its steps.
+/// Number of batches that use the short delay after a pause or a service change, so that a single task does not wait at
+/// each of its steps.
 const SOON: usize = 8;
 const SOON_WAIT: Duration = Duration::from_millis(5);
 const WAIT: Duration = Duration::from_millis(50);
 /// What counts as a pause.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Of one kind of news.
+/// Debounce state for one kind of change.
 #[derive(Debug)]
 pub(super) struct Pacing {
     last: Option<Instant>,
@@ -25,13 +26,14 @@ impl Default for Pacing {
 }
 
 impl Pacing {
-    /// For how long others are waited for, now that there is something and the store is like this.
+    /// How long to wait for more changes, now that one has arrived.
     pub(super) fn wait(&mut self, view: &View, now: Instant) -> Duration {
         let has_paused = self.last.replace(now).is_none_or(|last| now.saturating_duration_since(last) >= PAUSE);
         if self.haste.takes(view, now, has_paused) { SOON_WAIT } else { WAIT }
     }
 
-    /// The same for what nodes report. None tells more before it is answered, so few nodes are not worth a long wait.
+    /// The same for node reports. A node sends no more until it gets a response, so a long wait is pointless with few
+    /// nodes.
     pub(super) fn wait_for_nodes(&mut self, view: &View, now: Instant) -> Duration {
         let nodes = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
         self.wait(view, now).min(SOON_WAIT.saturating_mul(nodes))

@@ -1,5 +1,5 @@
-//! When a task that is to stop gets nothing new any more: each node tells which of the sets of assignments it has applied,
-//! and the task's own node is told when all have that matter.
+//! Connection draining: determines when a stopping task receives no new connections. Each node acknowledges the
+//! assignment sets it has applied, and the task's node is notified once all affected nodes have.
 //!
 //! ```text
 //! the task is to stop → its networks' tables say so → every node that carries them changes its load balancing
@@ -17,19 +17,19 @@ use super::Shared;
 use super::tables::Table;
 use crate::model::Task;
 
-/// So many parts are kept apart for a node that applies nothing; what is told it beyond counts as one.
+/// Unacknowledged sets tracked per node; further ones are merged into the last.
 const PARTS_MAX: usize = 256;
 
-/// How far a node has come with what it was told of its networks.
+/// How much of the network state sent to a node it has applied.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// It tells what it has applied.
+    /// The node sends acknowledgements.
     acknowledges: bool,
-    /// It has been told all that tables of this version say.
+    /// The tables version up to which everything has been sent.
     told: u64,
     /// What it has yet to apply, in order: the version behind which a part begins, and the part's number.
     pending: VecDeque<(u64, u64)>,
-    /// It was waited for in vain, and has applied nothing since.
+    /// A wait for the node timed out, and it has applied nothing since.
     hangs: bool,
 }
 
@@ -39,7 +39,8 @@ impl Progress {
         Self { acknowledges, ..Self::default() }
     }
 
-    /// It has been told what tables of `version` say; `part` is the number of the set that changes its networks, if one does.
+    /// Records that the tables of `version` were sent; `part` is the number of the set that changes the node's
+    /// networks, if any.
     pub(super) fn tell(&mut self, version: u64, part: Option<u64>) {
         if let Some(part) = part.filter(|_| self.acknowledges) {
             let is_full = self.pending.len() >= PARTS_MAX;
@@ -65,8 +66,8 @@ impl Progress {
     }
 }
 
-/// Whether a node comes to a `version` in time. A busy one takes seconds; one that hangs holds up the first task that is to stop,
-/// and none after that.
+/// Whether a node reaches `version` in time. A busy node takes seconds; a hung one delays only the first task that
+/// stops.
 async fn comes_to(progress: &watch::Sender<Progress>, version: u64, late: impl Future<Output = ()>) -> bool {
     let mut seen = progress.subscribe();
     let settled = async { seen.wait_for(|it| it.hangs || it.has_come_to(version)).await.is_ok() };
@@ -74,7 +75,7 @@ async fn comes_to(progress: &watch::Sender<Progress>, version: u64, late: impl F
         biased;
         _ = settled => {}
         () = late => {
-            // Of a node that owes nothing no word would come that ends this.
+            // A node with nothing pending would send no acknowledgement to clear the flag.
             progress.send_modify(|progress| progress.hangs = !progress.pending.is_empty());
         }
     }
@@ -100,7 +101,8 @@ impl Shared {
                 unsure |= !session.progress.borrow().acknowledges;
                 let has_come = async move {
                     let late = self.surroundings.clock.sleep(self.timing.drained()).map(|()| {
-                        tracing::warn!(node.id = %node.id, "tasks are stopped to which this node may still send clients");
+                        tracing::warn!(node.id = %node.id, "timed out waiting for the node to update its load \
+                         balancer; it may still send connections to stopping tasks");
                     });
                     tokio::select! {
                         has_come = comes_to(&session.progress, version, late) => has_come,

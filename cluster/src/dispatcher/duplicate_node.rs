@@ -1,4 +1,5 @@
-//! Tells a copy of a node's machine from the node at a new address: the session of one that has moved does not go on.
+//! Duplicate node detection: distinguishes a clone of a node's host from a node whose address has changed, whose old
+//! session does not stay alive.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,8 +14,8 @@ const LOOK_MS: u64 = 100;
 const MARGIN_MS: u64 = 500;
 
 impl Shared {
-    /// Returns when the node is in session from no other address. Who has moved waits here: sent away, it might ask again only
-    /// after it was given up.
+    /// Waits until the node has no session from another address. A node that has moved waits here: if rejected, it
+    /// might retry only after it has been marked down.
     ///
     /// # Errors
     /// If that session outlasts any whose connection is dead.

@@ -1,4 +1,4 @@
-//! What the swarm's objects say on networks: who answers where, and which services there are.
+//! Derives the network table entries (endpoints and services, for DNS and load balancing) from the swarm's objects.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use crate::store::{Changed, View};
 
 /// A longer template gives its tasks no names: it is read anew for each.
 const TEMPLATE_BYTES_MAX: usize = 4096;
-/// Nobody can ask for a longer name (RFC 1035).
+/// The longest DNS name (RFC 1035).
 const NAME_BYTES_MAX: usize = 253;
 
-/// What those of the objects that there are say in `view`.
+/// The entries of those `objects` that exist in `view`.
 pub(super) fn entries(view: &View, objects: &Changed) -> Assignments {
     let mut entries = Entries { view, all: Assignments::new() };
     objects.services.iter().filter_map(|id| view.services().get(id)).for_each(|found| entries.add_service(found));
@@ -32,7 +32,7 @@ pub(super) fn bare(address: &str) -> String {
     address.split('/').next().unwrap_or_default().to_owned()
 }
 
-/// Where others reach what is on the node, and whether that answers.
+/// The node's data path address, and whether the node is up.
 pub(super) fn reach<'a>(view: &'a View, node: &str) -> Option<(&'a str, bool)> {
     let node = view.nodes().get(node)?;
     Some((node.data_path()?, !node.is_down()))
@@ -47,7 +47,8 @@ pub(super) fn node_name<'a>(view: &'a View, node: &str) -> Option<&'a str> {
 fn hostname(view: &View, task: &Task) -> Option<String> {
     let text = &task.spec.container.hostname;
     if text.is_empty() {
-        // It is called after its container. That is told together with that it serves, and so costs no message.
+        // The host name is the container's short ID. It is sent when the task starts serving, so it costs no extra
+        // message.
         let container = task.status.container.as_ref().filter(|_| task.state() == TaskState::Running)?;
         return Some(short_id(&container.container_id).to_owned());
     }
@@ -81,8 +82,9 @@ impl Entries<'_> {
         }
     }
 
-    /// Its names and ports are free at once. Its virtual addresses are its own until its tasks have ended, whose connections need
-    /// them: IPVS drops those of a service that it has no more, and nobody would answer a client who asks where the address is.
+    /// A removed service's names and ports are freed at once. Its virtual IPs stay until its tasks have ended, as their
+    /// connections need them: IPVS drops the connections of a deleted service, and address resolution for the IP would
+    /// go unanswered.
     fn add_removed_service(&mut self, service: &Service) {
         for vip in service.virtual_ips() {
             self.put(Assignment::Service(Arc::new(NetworkService {
@@ -164,7 +166,7 @@ impl Entries<'_> {
         let wanted = task.is_wanted() && !task.status.draining;
         let hostname = hostname(self.view, task);
         for network in task.networks.iter().filter(|n| !n.address.is_empty()) {
-            // Who asks for its service is not led past the virtual address.
+            // A host name must not shadow a service name, or lookups would bypass the virtual IP.
             let mut taken = network.aliases.iter().chain([&task.service_annotations.name, &task.annotations.name]);
             let host = hostname.as_deref().filter(|host| !taken.any(|name| name.eq_ignore_ascii_case(host)));
             let names = std::iter::once(task.name()).chain(host).filter(|name| !name.is_empty());

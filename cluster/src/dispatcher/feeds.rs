@@ -1,5 +1,5 @@
-//! What flows to the nodes: one task brings the tables to the newest view and wakes those that something new concerns;
-//! each node's streams are fed from there.
+//! Feeds the session and assignment streams of the nodes. One task updates the tables to the newest view and wakes the
+//! affected sessions, whose streams then read from the tables.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,14 +23,14 @@ pub(super) const COMPLETE_AT_ONCE: usize = 2;
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 impl Shared {
-    /// Has done what may take long; `None` if the runtime ends.
+    /// Runs `work` on the blocking pool; `None` if the runtime shuts down.
     async fn aside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let done = self.surroundings.aside(work).await;
-        let failed = "what the nodes have to be told could not be worked out";
+        let failed = "cannot compute the assignments for the nodes";
         done.inspect_err(|error| tracing::error!(%error, "{failed}")).ok()
     }
 
-    /// Keeps the tables at the newest view and wakes whom that concerns, for as long as it is polled.
+    /// Keeps the tables at the newest view and wakes the affected sessions, for as long as it is polled.
     pub(super) async fn follow_store(&self) {
         let mut watch = self.store.watch();
         let view = watch.borrow_and_update().clone();
@@ -48,7 +48,7 @@ impl Shared {
             });
             let Some((advanced, concerned)) = advanced.await else { return };
             directory = advanced;
-            // First what they look at, then those who look.
+            // Publish the tables before waking their readers.
             self.tables.send_replace(Arc::new(directory.tables()));
             self.sessions.wake(&concerned);
         }
@@ -64,7 +64,7 @@ impl Shared {
     }
 }
 
-/// Returns when the stream is over, having said why to whoever still reads it.
+/// Returns when the stream has ended, after sending the reason to any remaining reader.
 async fn ended<T>(session: &Session, sender: &Sender<T>) {
     tokio::select! {
         () = sender.closed() => {}
@@ -75,7 +75,7 @@ async fn ended<T>(session: &Session, sender: &Sender<T>) {
     }
 }
 
-/// What a node was told of itself and of the swarm.
+/// What was last sent to a node about itself and the swarm.
 struct Told {
     /// In the store.
     object: Arc<Node>,
@@ -83,7 +83,7 @@ struct Told {
     common: Arc<Common>,
     /// It carries an encrypted overlay.
     encrypts: bool,
-    /// Somebody looks at what tasks use.
+    /// A client is watching task resource usage.
     is_looked_at: bool,
 }
 

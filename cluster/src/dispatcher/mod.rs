@@ -1,4 +1,5 @@
-//! The leader's side of the workers: sessions, heartbeats, assignments down, task states up.
+//! The dispatcher is the leader's side of the worker protocol: sessions, heartbeats, sending assignments and receiving
+//! task statuses.
 //!
 //! One [`Dispatcher`] for each time that this manager leads; its streams end when it stops leading.
 //! **A node gets and reports its own tasks only:** who calls is what the certificate says ([`Caller`]).
@@ -54,10 +55,11 @@ use tables::Tables;
 
 /// How often heartbeats are looked at, where nothing is due before.
 const TURN: Duration = Duration::from_secs(1);
-/// Shown of each of them.
+/// Status message of each node when most nodes miss their heartbeats at once.
 const ALL_SILENT: &str =
     "heartbeat failure of more than half of the nodes at once: the manager may have lost its network";
-/// Shown of a manager whose agent has said so. It is written down for the next leader: this one may be who stops.
+/// Status message of a manager whose agent has announced a restart. It is stored for the next leader, since the one
+/// that stops may be this leader.
 const RESTARTS: &str = "its agent stops to start again";
 /// Messages on their way to a node; a slower reader holds up only its own stream.
 const STREAM_DEPTH: usize = 4;
@@ -121,13 +123,13 @@ impl Dispatcher {
         }
     }
 
-    /// With what is asked before any node is marked as down.
+    /// Sets the check that runs before any node is marked as down.
     pub(crate) fn with_excuse(self, excuse: Excuse) -> Self {
         self.shared.excuse.get_or_init(|| excuse);
         self
     }
 
-    /// Where it puts what tasks use, for who looks at it.
+    /// Where task resource usage is published for watching clients.
     pub(crate) fn looks(&self) -> Looks {
         self.shared.looks.clone()
     }
@@ -137,8 +139,9 @@ impl Dispatcher {
         self.shared.loads.told()
     }
 
-    /// Watches heartbeats and commits what the nodes report, until `stop`. `fallen` names who has led before, once it is known
-    /// not to answer: that node is not waited for as the others are, who have to find this leader first.
+    /// Watches heartbeats and commits the nodes' reports until `stop`. `fallen` yields the previous leader once it is
+    /// known to be unreachable: that node gets no grace period, unlike the others, which have to find this leader
+    /// first.
     pub(crate) async fn run(&self, fallen: impl Future<Output = Option<NodeId>>) {
         let shared = &self.shared;
         let minding = async {
@@ -172,7 +175,8 @@ impl Shared {
         self.timing.stretch(set)
     }
 
-    /// Another node that answers where this one says that it is. A silent one may have been the same machine, which joined anew.
+    /// Another live node with the data path address that this one claims. A silent one may be the same host, which has
+    /// rejoined.
     fn other_at(&self, addr: &str, node: &NodeId) -> Option<Arc<Node>> {
         let view = self.store.view();
         let is_there = |other: &&Arc<Node>| {
@@ -184,7 +188,8 @@ impl Shared {
         view.nodes().values().find(is_there).cloned()
     }
 
-    /// A new leader does not know who is alive: everybody who was has to show it. Returns those whose agents restart.
+    /// A new leader does not know which nodes are alive, so each has to register again. Returns the nodes whose agents
+    /// are restarting.
     async fn meet_nodes(&self) -> Vec<NodeId> {
         let view = self.store.view();
         let restarting = view.nodes().values().filter(|node| node.status.message == RESTARTS);
@@ -205,7 +210,8 @@ impl Shared {
         restarting
     }
 
-    /// Apart from [`Shared::watch_heartbeats`], which waits for its commits: a slow disk is no process that stands still.
+    /// Separate from [`Shared::watch_heartbeats`], which waits for its commits: a slow disk must not be mistaken for a
+    /// stalled process.
     async fn keep_turning(&self) {
         loop {
             self.sessions.turn();
@@ -221,7 +227,7 @@ impl Shared {
         }
     }
 
-    /// Writes down whose time is over. Returns when the next one's is.
+    /// Marks the nodes whose heartbeats have timed out. Returns the next deadline.
     async fn expire(&self) -> Option<Instant> {
         let managers = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
         let expired = self.sessions.expire(self.period(), managers > 2);
@@ -253,7 +259,7 @@ impl Shared {
         }
     }
 
-    /// Marks nodes as down. Who registers meanwhile is not.
+    /// Marks nodes as down, except those that register meanwhile.
     async fn give_up(&self, expired: &[NodeId]) {
         if let Some(excuse) = self.excuse.get()
             && excuse().await
@@ -278,7 +284,7 @@ impl Shared {
                     }
                 }
             }
-            // No majority now; whoever leads next counts anew.
+            // No quorum now; the next leader restarts the timeouts.
             Err(error) => {
                 tracing::warn!(error = crate::error::chain(&error), "nodes not marked as down");
                 self.sessions.expect(expired.iter(), self.period());
@@ -286,8 +292,8 @@ impl Shared {
         }
     }
 
-    /// Notes that a node in session is there, and what it tells of its networks and its disk. That can wait: a full disk is to
-    /// end no session, as tasks may depend on it.
+    /// Records that a node in session is alive, with its network and disk reports. Failing to store the reports is
+    /// tolerated: a full disk must not end a session that tasks may depend on.
     async fn note(&self, id: &NodeId, network_report: Option<NetworkReport>, message: String) -> Result<(), Status> {
         let view = self.store.view();
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
@@ -327,7 +333,8 @@ impl Shared {
         }
         let noted = self.nodes.make(vec![id.clone()], |node| RESTARTS.clone_into(&mut node.status.message));
         if let Err(error) = noted.await {
-            tracing::debug!(node.id = %id, error = crate::error::chain(&error), "no other leader will wait for the node");
+            tracing::debug!(node.id = %id, error = crate::error::chain(&error), "cannot record the agent restart; a new \
+                         leader will not wait for the node");
         }
     }
 
@@ -365,7 +372,7 @@ impl Shared {
         Ok(reports)
     }
 
-    /// The answer to a node that speaks of another's task. The log knows, too: it may have been broken into.
+    /// The error for a node that reports on another node's task. Also logged, since the node may be compromised.
     fn refuse_other(&self, node: &NodeId, task: &str) -> Status {
         let reason = format!("task {task} is not assigned to node {node}");
         if let Some(unsaid) = self.complaints.unsaid(None, node.as_str()) {
@@ -375,17 +382,18 @@ impl Shared {
     }
 }
 
-/// Whether every manager may be made to keep that for a node, and to write it with each change of its object.
+/// Whether a node's message is small enough for every manager to store, and to write with each change of the node.
 fn has_room(told: &impl Message) -> bool {
     told.encoded_len() as u64 <= SPEC_BYTES_MAX
 }
 
-/// Of a report that is too large the state counts all the same: refused, it would come again, and hold up the node's others.
+/// An oversized report is stripped, but its state counts: if rejected, it would be resent and block the node's other
+/// reports.
 fn bounded(report: api::TaskStatus) -> TaskStatus {
     if has_room(&report) {
         return report.into();
     }
-    let err = format!("its node has told more than {SPEC_BYTES_MAX} bytes of it");
+    let err = format!("the status reported by its node exceeds {SPEC_BYTES_MAX} bytes");
     TaskStatus { message: String::new(), err, container: None, port_status: None, ..TaskStatus::from(report) }
 }
 
@@ -394,7 +402,7 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))
 }
 
-/// The connection by which a node calls itself; one of which nothing is known, if a manager passes on what it says.
+/// The node's own connection; an unknown one if a manager relays the call.
 fn own_line<T>(request: &Request<T>, caller: &Caller) -> Line {
     let peer = request.extensions().get::<Peer>();
     let own = peer.filter(|peer| peer.caller.as_ref().is_some_and(|it| it.node_id == caller.node_id));
@@ -413,7 +421,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let line = own_line(&request, &caller);
         let request = request.into_inner();
         if !has_room(&request) {
-            let words = format!("a node may tell {SPEC_BYTES_MAX} bytes of itself at most: give it fewer labels");
+            let words = format!("a node's description may have {SPEC_BYTES_MAX} bytes at most: give it fewer labels");
             return Err(Status::invalid_argument(words));
         }
         if !request.data_path_addr.is_empty() && !is_data_path(&request.data_path_addr) {
@@ -633,6 +641,6 @@ mod tests {
         let failed = |err: String| TaskStatus { state: crate::model::TaskState::Failed, err, ..TaskStatus::default() };
         assert_eq!(bounded(failed("why".into()).into()), failed("why".into()));
         let kept = bounded(failed("x".repeat(1 << 20)).into());
-        assert_eq!(kept, failed("its node has told more than 524288 bytes of it".into()));
+        assert_eq!(kept, failed("the status reported by its node exceeds 524288 bytes".into()));
     }
 }

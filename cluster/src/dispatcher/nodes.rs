@@ -1,4 +1,4 @@
-//! Changes of the nodes' objects: what many nodes need at once, as after a change of the leader, is committed together.
+//! Batches updates of node objects, so that many at once, as after a leader change, are committed together.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,7 @@ struct Request {
 /// Changes that wait until those before them are committed.
 #[derive(Default)]
 pub(super) struct NodeChanges {
-    /// `None` once nobody commits them any more.
+    /// `None` once the commit loop has stopped.
     waiting: Mutex<Option<Vec<Request>>>,
     arrived: Notify,
 }
@@ -64,7 +64,7 @@ impl NodeChanges {
             let refused = commit(store, &requests).await;
             for Request { nodes, answer, .. } in requests {
                 let error = nodes.iter().find_map(|id| refused.get(id)).cloned();
-                // Whoever no longer listens will ask again.
+                // A caller that no longer listens will retry.
                 let _ = answer.send(error.map_or(Ok(()), Err));
             }
         }

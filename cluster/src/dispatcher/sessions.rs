@@ -1,4 +1,4 @@
-//! Which nodes are in session with this leader, and until when each is believed to be alive.
+//! The nodes' sessions with this leader, and failure detection by heartbeat timeout.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -20,14 +20,15 @@ use crate::transport::Line;
 const MISSED: u32 = 3;
 /// So many after a change of the leader.
 const MISSED_BY_NEW_LEADER: u32 = 6;
-/// Half of all nodes, and always one, may be taken for dead at once. Where more are silent, it may be this manager's own
-/// network: whoever is silent for as long as a new leader would wait is given up then, at most one in so many at a time.
+/// Up to half of all nodes, and always one, may be declared dead at once. If more are silent, this manager's own
+/// network may be at fault: nodes are then marked down only after as long as a new leader would wait, at most one in
+/// this many at a time.
 const STEPS: usize = 10;
-/// In small swarms so many may have died together, where something says that this manager's own network works.
+/// In small swarms this many nodes may fail together, given evidence that this manager's own network works.
 const TOGETHER: usize = 4;
-/// Who turns every second and was away so long has been stopped, or its machine has.
+/// A gap this long between one-second ticks means that this process or its host was suspended.
 const STOPPED: Duration = Duration::from_secs(4);
-/// Away so long, it could not let in who was on the way back.
+/// After a gap this long between ticks, reconnecting nodes may have been unable to register.
 const LATE: Duration = Duration::from_millis(1250);
 /// Registrations of one node within [`RATE_WINDOW`].
 const RATE: usize = 3;
@@ -55,7 +56,7 @@ impl Session {
     }
 }
 
-/// When a node was heard of, and what it was told then.
+/// When a node was last heard from, and the heartbeat period that it was given.
 #[derive(Debug, Clone, Copy)]
 struct Sign {
     at: Instant,
@@ -85,7 +86,7 @@ impl Sign {
 #[derive(Debug, Default)]
 struct Entry {
     session: Option<Session>,
-    /// `None`: nobody waits for it.
+    /// `None` if no heartbeat is expected.
     sign: Option<Sign>,
     /// Its connection broke: it is believed to be alive until then.
     lost: Option<Instant>,
@@ -110,7 +111,7 @@ impl Entry {
         self.session.is_some() || self.sign.is_some() || self.given_up.is_some()
     }
 
-    /// Until when it is believed to be alive; `None`: it is not, or nobody waits for it.
+    /// Until when it is presumed alive; `None` if it is not, or no heartbeat is expected.
     fn due(&self) -> Option<Instant> {
         [self.sign.map(Sign::expires), self.lost].into_iter().flatten().min()
     }
@@ -140,7 +141,7 @@ impl Entry {
     }
 }
 
-/// How many nodes say nothing.
+/// Counts of silent nodes.
 #[derive(Debug, Clone, Copy)]
 struct Silence {
     /// Of so many.
@@ -160,12 +161,12 @@ impl Silence {
     }
 }
 
-/// Whose time is over.
+/// The nodes whose heartbeats have timed out.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Expired {
     /// Their sessions are ended.
     pub given_up: Vec<NodeId>,
-    /// Not given up, since so many are silent that it may be this manager who is cut off. Each is named once.
+    /// Not marked down, since so many are silent that this manager may be the one cut off. Each is listed once.
     pub doubted: Vec<NodeId>,
     /// When the next one's time is over.
     pub next: Option<Instant>,
@@ -327,8 +328,8 @@ impl Sessions {
         });
     }
 
-    /// To be called every second. Where it was not, this process stood still and not the nodes: all that are waited for get
-    /// their time anew.
+    /// Must be called every second. A longer gap means that this process stalled, not the nodes, so all their timeouts
+    /// restart.
     pub(super) fn turn(&self) {
         let now = self.now();
         let last = std::mem::replace(&mut *self.turned.lock().unwrap_or_else(PoisonError::into_inner), now);

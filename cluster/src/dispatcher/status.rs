@@ -1,4 +1,4 @@
-//! What the nodes report of their tasks, collected for a moment and committed together.
+//! Batches the task status reports of the nodes and commits them together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -27,7 +27,7 @@ struct Waiting {
     answers: Vec<oneshot::Sender<Result<(), Status>>>,
 }
 
-/// The task with what its node reports, or `None` if that is no news.
+/// The task with its node's report applied, or `None` if that changes nothing.
 pub(crate) fn reported(task: &Task, report: &TaskStatus, now_ns: i64) -> Option<Task> {
     Some(Task { status: task.status.reported(report, now_ns)?, ..task.clone() })
 }
@@ -58,7 +58,7 @@ impl Reports {
             std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         let outcome = commit(store, clock, newest).await;
         for answer in answers {
-            // Whoever no longer listens will report again.
+            // A node that no longer listens will report again.
             let _ = answer.send(outcome.clone());
         }
     }
@@ -85,7 +85,7 @@ async fn commit(store: &dyn Store, clock: &dyn Clock, newest: BTreeMap<TaskId, T
                 Ok(_) => settled.extend(ids.into_iter().take(part.units)),
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error @ ProposeError::TooLarge { .. }) if part.units == 1 => {
-                    tracing::error!(task.id = %first, error = crate::error::chain(&error), "a report is left out");
+                    tracing::error!(task.id = %first, error = crate::error::chain(&error), "dropped a task status report that is too large to commit");
                     settled.insert(first);
                 }
                 Err(error) => return Err(Status::unavailable(error.to_string())),

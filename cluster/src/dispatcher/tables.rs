@@ -1,5 +1,5 @@
-//! What the leader tells its nodes, one snapshot for all of them: the view, the swarm's managers and roots, and for each
-//! network one table of who answers there.
+//! The state that the leader distributes to its nodes, as one shared snapshot: the view, the swarm's managers and root
+//! certificates, and a table of endpoints and services for each network.
 //!
 //! This is the dispatcher's core. It has no clock and no stream, and its one lock only keeps an answer from being found twice
 //! (`Steps`), so that a simulated swarm can drive it as the leader does:
@@ -11,9 +11,9 @@
 //! let parcel = sent.advance(&tables, node_id);         for each of them that is in session: what it is sent, if anything
 //! ```
 //!
-//! **Invariant:** bringing a directory on costs what has changed, whatever else there is, and a node is concerned only by
-//! what it is told: its tasks, their files, the networks that it carries. What a node's session remembers of a table
-//! ([`Sent`](super::assignments::Sent)) is a snapshot, which shares all that has not changed since.
+//! **Invariant:** advancing a directory costs time in proportion to the changes, not to the whole state, and a node is
+//! affected only by what it is sent: its tasks, their files and its networks. A session's record of a table
+//! ([`Sent`](super::assignments::Sent)) is a snapshot that shares everything unchanged since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -29,11 +29,11 @@ use crate::model::{
 };
 use crate::store::{Changed, Recent, View};
 
-/// So many changes of a table are remembered at least; and as many as it has entries, since who missed more than that is
-/// as quickly served by comparing all.
+/// Minimum length of a table's change log. It also holds as many changes as the table has entries: beyond that, a full
+/// comparison is as fast.
 const RECENT_MIN: usize = 1 << 12;
 
-/// Who answers on one network, and for which services. A clone costs nothing.
+/// The endpoints and services of one network. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Table {
     /// Of the view that changed it last.
@@ -43,8 +43,8 @@ pub(crate) struct Table {
     steps: Arc<Steps>,
 }
 
-/// What has changed up to one version of a table, by the earlier one, if any: those who carry a network know one of very few, as they
-/// are told together. The first of them encodes it for all, and it is there for as long as one of them holds it.
+/// Encoded deltas to this version of a table, by base version, if any. The nodes on a network are updated together, so
+/// there are few bases. The first session encodes a delta for all, and it lives as long as one of them holds it.
 #[derive(Debug, Default)]
 struct Steps(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
 
@@ -67,7 +67,7 @@ impl Table {
         self.version
     }
 
-    /// An empty one. Who knew it before `version` knows another one.
+    /// An empty table. A table known from before `version` is a different one.
     fn new(version: u64) -> Self {
         Self { version, entries: OrdMap::new(), recent: Recent::after(version), steps: Arc::default() }
     }
@@ -85,7 +85,7 @@ impl Table {
         }
     }
 
-    /// What somebody has to hear who knows `known`, an earlier state of it or nothing; `None` if nothing differs.
+    /// The changes for a node that has `known`, an earlier state or nothing; `None` if nothing differs.
     pub(crate) fn news(&self, known: Option<&Self>) -> Option<EncodedChanges> {
         let news = match known {
             Some(known) if known.version == self.version => return None,
@@ -109,7 +109,7 @@ impl Table {
         news.collect()
     }
 
-    /// What somebody has to hear who is to know it no more.
+    /// The changes that remove the whole table from a node.
     pub(crate) fn farewell(&self) -> impl Iterator<Item = Change> {
         self.entries.keys().cloned().map(Change::Remove)
     }
@@ -126,7 +126,7 @@ pub(crate) struct Common {
     pub(crate) data_path_port: u32,
     /// Digest of the root that signs now.
     pub(crate) signer: String,
-    /// Every node's tasks know the way back to the mesh's clients.
+    /// Every node's tasks can route replies to routing mesh clients, so source addresses are preserved.
     pub(crate) keeps_source: bool,
     /// Octets of a packet that gets from every node to every other; 0: not known.
     pub(crate) underlay_mtu: u32,
@@ -175,7 +175,7 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Of what they tell.
+    /// The view that the tables were built from.
     pub(crate) fn view(&self) -> &Arc<View> {
         &self.view
     }
@@ -185,7 +185,7 @@ impl Tables {
         &self.common
     }
 
-    /// Who answers on a network.
+    /// The endpoints and services of a network.
     pub(crate) fn table(&self, network: &str) -> Option<&Table> {
         self.by_network.get(network)
     }
@@ -246,7 +246,7 @@ impl Tables {
     }
 }
 
-/// Whom a change concerns.
+/// The nodes that a change affects.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Concerned {
     /// Every node.
@@ -255,7 +255,7 @@ pub(crate) enum Concerned {
     Nodes(BTreeSet<NodeId>),
 }
 
-/// The leader's tables, and who has to be told of what.
+/// The leader's tables, with an index of which nodes a change affects.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     tables: Tables,
@@ -278,7 +278,7 @@ impl Directory {
         self.tables.clone()
     }
 
-    /// Brings all to `view`, and says whom that concerns. One that is not newer changes nothing.
+    /// Advances to `view` and returns the affected nodes. A view that is not newer changes nothing.
     pub(crate) fn advance(&mut self, view: Arc<View>) -> Concerned {
         let known = self.tables.view.version();
         if view.version() <= known {
@@ -362,7 +362,7 @@ fn reindex<K: Ord, V: Ord + Clone>(index: &mut BTreeMap<K, BTreeSet<V>>, member:
     }
 }
 
-/// A node that is reached elsewhere, or no more, or has another name, takes along what is on it.
+/// When a node's address, liveness or name changes, marks its tasks and attachments as changed too.
 fn take_along(before: &View, view: &View, changed: &mut Changed) {
     let moved = |id: &&NodeId| reach(before, id) != reach(view, id) || node_name(before, id) != node_name(view, id);
     let moved: BTreeSet<&NodeId> = changed.nodes.iter().filter(moved).collect();

@@ -1,4 +1,4 @@
-//! Whatever changes, each node is told what a new leader would tell it.
+//! Tests that incremental updates give each node the same assignments as a new leader would.
 
 use proptest::prelude::*;
 

@@ -1,5 +1,5 @@
-//! What the tasks of services use that follow their load: nodes tell it with their heartbeats, and now and then it is
-//! looked at whether a service needs more tasks, or fewer.
+//! The autoscaler: nodes report the resource usage of autoscaled tasks in their heartbeats, and the leader periodically
+//! adjusts replica counts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -77,7 +77,7 @@ impl Shared {
             for changed in changes(&view, &usages, self.surroundings.clock.now_ns()) {
                 let id = changed.id.clone();
                 match self.store.propose(vec![update(changed)]).await {
-                    // Whoever else changed the service is right; the next look comes soon.
+                    // A concurrent change of the service wins; the next evaluation comes soon.
                     Ok(_) | Err(ProposeError::Conflict(_)) => {}
                     Err(error) => {
                         tracing::warn!(service.id = %id, error = crate::error::chain(&error), "not scaled");

@@ -1,4 +1,4 @@
-//! The border for what images consist of. Digests are written as in manifests: `sha256:…`.
+//! The executor's interface for sharing image blobs between nodes. Digests are written as in manifests: `sha256:…`.
 
 use std::fmt::Debug;
 use std::io;
@@ -22,10 +22,10 @@ pub trait ImageShelf: Send + Sync + 'static {
     fn part(&self, image: &str, digest: &str) -> BoxStream<'static, Result<Bytes, ExecutorError>>;
 }
 
-/// The other nodes, as somebody asks who needs an image.
+/// Finds other nodes from which to fetch an image.
 #[async_trait]
 pub trait ImagePeers: Send + Sync + 'static {
-    /// Those who have an image, or are getting it, the best first: nobody, if the registry is to be asked.
+    /// The nodes that have an image or are fetching it, best first. Empty if the registry should be used.
     async fn seek(&self, image: &str) -> Vec<Arc<dyn ImagePeer>>;
 
     /// As [`Self::seek`], but also reports the nodes that have the image and were not reached.
@@ -54,6 +54,7 @@ pub struct ImageSources {
 
 /// Another node that may have an image.
 pub trait ImagePeer: Debug + Send + Sync + 'static {
-    /// What [`ImageShelf::part`] gives there. **Nobody has verified it.** It ends with an error when nothing has come for too long.
+    /// The result of [`ImageShelf::part`] on that node. **The data is unverified.** It ends with an error after an idle
+    /// timeout.
     fn part(&self, digest: &str) -> BoxStream<'static, io::Result<Bytes>>;
 }

@@ -1,4 +1,4 @@
-//! The leader's part: it knows who has which image, and who may have it.
+//! The leader's image broker: tracks which node has which image, and authorizes transfers between nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -80,8 +80,8 @@ fn name_of(node: &Node) -> &str {
     if node.hostname().is_empty() { node.id.as_str() } else { node.hostname() }
 }
 
-/// Which nodes have an image that is sought by its whole name, by the images' digests. What one is made for a manager says: by a
-/// worker's word, a service could be kept off all nodes.
+/// The nodes that have the image with this full name, by digest. Platforms are taken from managers only: a worker's
+/// claim could keep a service off all nodes.
 fn found(view: &View, places: &Places, sought: &str) -> Vec<ImagePlaces> {
     let mut found: BTreeMap<&str, ImagePlaces> = BTreeMap::new();
     for node in view.nodes().values().filter(|node| address(node).is_some()) {
@@ -111,9 +111,9 @@ impl images_server::Images for Broker {
         let caller = caller(&request)?;
         let (view, now) = (self.store.view(), self.clock.instant());
         let TellImagesRequest { images, more, tagged } = used_first(&view, request.into_inner());
-        // A worker could fill the memory with images that nobody has.
+        // A worker could fill the leader's memory with images that do not exist.
         if more && !caller.is_manager() {
-            return Err(Status::permission_denied("only a manager offers an image before it tells of all that it has"));
+            return Err(Status::permission_denied("only a manager may offer an image outside of a full image report"));
         }
         let mut places = self.places();
         places.keep(|known| view.nodes().contains_key(known));

@@ -1,4 +1,5 @@
-//! A node's part: it gives others what its images consist of, and finds out who has what it needs.
+//! A node's side of peer-to-peer image distribution: serves blobs to other nodes, and finds the nodes that have an
+//! image.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -31,9 +32,9 @@ use crate::transport::{Lane, Managers, Tls};
 
 /// So many parts are sent at the same time.
 const SENT_MAX: usize = 64;
-/// So often it is looked whether there are other images.
+/// How often the local images are polled for changes.
 const LOOK: Duration = Duration::from_secs(3);
-/// While a node is alone in its swarm, nobody waits for its images: they are only shown.
+/// In a single-node swarm no peer needs the images: they are only listed.
 const LOOK_ALONE: Duration = Duration::from_secs(30);
 /// After a connection to a node has timed out, pulls ask the registry first for this long: a firewall may drop the packets.
 const AVOIDED: Duration = Duration::from_secs(300);
@@ -57,7 +58,7 @@ struct Shared {
     clock: Arc<dyn Clock>,
     /// Nodes to which a connection timed out, and when.
     avoided: Mutex<BTreeMap<NodeId, Instant>>,
-    /// What a leader knows of the images here, by his session; `None` where he has to be told anew.
+    /// The last image report and the session that it was sent in; `None` if it must be sent again.
     told: Mutex<Option<(String, TellImagesRequest)>>,
     sending: Arc<Semaphore>,
 }
@@ -75,8 +76,8 @@ impl Exchange {
         Self { shared: Arc::new(Shared { shelf, managers, tls, timing, clock, avoided, told, sending }) }
     }
 
-    /// Serves the other nodes at `addr`, where they send everything else, until `stop`; tells each leader what is here.
-    /// What is `beside` is answered at the same port.
+    /// Serves other nodes at the data path address `addr` until `stop`, and reports the local images to each leader.
+    /// The routes in `beside` are served on the same port.
     pub(crate) async fn run(
         self,
         addr: &str,
@@ -85,7 +86,7 @@ impl Exchange {
         stop: CancellationToken,
     ) {
         let Ok(ip) = addr.parse::<IpAddr>() else { return };
-        // Cancel safe: nobody has connected before it is served.
+        // Cancel safe: no client has connected yet.
         let listener = tokio::select! {
             () = stop.cancelled() => None,
             listener = listen(SocketAddr::new(ip, NODE_PORT), self.shared.clock.as_ref()) => Some(listener),
@@ -95,14 +96,17 @@ impl Exchange {
         let routes = beside.add_service(LayersServer::new(self.clone())).prepare();
         let serving = transport::serve(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
         let telling = async {
-            // Cancel safe: who leads is told anew by the next agent.
+            // Cancel safe: the next agent reports to the leader again.
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = self.keep_telling(session) => {}
             }
         };
         if let (Err(error), ()) = tokio::join!(serving, telling) {
-            tracing::error!(error = crate::error::chain(&error), "other nodes get no images here any more");
+            tracing::error!(
+                error = crate::error::chain(&error),
+                "the image server failed; other nodes cannot fetch images from this one"
+            );
         }
     }
 
@@ -122,13 +126,13 @@ impl Exchange {
         }
     }
 
-    /// Whether the leader knows it, or does not want to.
+    /// Whether the leader accepted the report, or does not support reports.
     async fn tell(&self, request: TellImagesRequest) -> bool {
         let told = async { self.shared.answer(self.shared.leader().await?.tell(request)).await };
         match told.await {
             Ok(_) => true,
             Err(status) => {
-                tracing::debug!(reason = transport::explain(&status), "the leader does not know which images are here");
+                tracing::debug!(reason = transport::explain(&status), "cannot report the local images to the leader");
                 status.code() == Code::Unimplemented
             }
         }
@@ -154,7 +158,8 @@ async fn listen(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
             Ok(listener) => return listener,
             Err(error) => {
                 if !std::mem::replace(&mut is_told, true) {
-                    tracing::warn!(%addr, %error, "other nodes get no images here until the port can be listened on");
+                    tracing::warn!(%addr, %error, "cannot listen on the node port; other nodes cannot fetch images \
+                         from this one until it succeeds");
                 }
             }
         }
@@ -275,7 +280,7 @@ impl Layers for Exchange {
             return Err(Status::permission_denied(format!("no task of node {} needs image {image}", caller.node_id)));
         }
         let parts = self.shared.shelf.part(&image, &digest).map(move |part| {
-            // Taken for as long as somebody reads.
+            // Holds the permit for as long as the stream is read.
             let _place = &place;
             part.map(|data| LayerPart { data }).map_err(|error| Status::not_found(error.to_string()))
         });

@@ -1,4 +1,4 @@
-//! Which node has which image, as far as the leader was told, and whom to send to whom. Pure.
+//! The leader's index of which node has or is fetching which image, and the choice of download sources. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,11 +15,11 @@ pub(super) const IMAGES_MAX: usize = 500;
 const SOURCES_MAX: usize = 3;
 /// A node serves so many others before the next is asked: so each has its share, and no long row waits for another.
 const SHARE: usize = 3;
-/// Who began to get an image so long ago has it, or has given up.
+/// A download that started this long ago has finished or been abandoned.
 const PATIENCE: Duration = Duration::from_secs(900);
-/// Whoever tells of longer names than digests have is not listened to.
+/// Reported digests longer than this are ignored.
 const DIGEST_LENGTH_MAX: usize = 200;
-/// Nor to who has more to say of one that goes by a tag.
+/// Reported tagged images with a larger encoding are ignored.
 const TAGGED_BYTES_MAX: usize = 2000;
 
 /// Nodes and images. Images are known by the digests of their manifests, or of their indexes.
@@ -28,7 +28,7 @@ pub(super) struct Places {
     here: BTreeMap<NodeId, BTreeSet<String>>,
     /// Those of them that go by a tag there which no registry is known to have had.
     tagged: BTreeMap<NodeId, Vec<ImagePlaces>>,
-    /// By image: who gets it, in the order in which they came.
+    /// By image: the nodes that are fetching it, in order of arrival.
     coming: BTreeMap<String, Vec<Coming>>,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Places {
 struct Coming {
     node: NodeId,
     since: Instant,
-    /// From whom, the best first; nobody: from the registry.
+    /// The sources, best first; empty for the registry.
     from: Vec<NodeId>,
 }
 
@@ -52,7 +52,7 @@ impl Places {
         self.here.insert(node.clone(), images);
     }
 
-    /// A node calls these images so, and no other.
+    /// Replaces the tagged images of a node.
     pub(super) fn call(&mut self, node: &NodeId, mut tagged: Vec<ImagePlaces>) {
         tagged.retain(|image| image.encoded_len() <= TAGGED_BYTES_MAX);
         tagged.truncate(IMAGES_MAX);
@@ -79,10 +79,11 @@ impl Places {
         self.tagged.retain(|node, _| is_known(node));
     }
 
-    /// Whom a node asks for an image that it begins to get, the best first: nobody but the registry, if no other has begun.
+    /// The sources for a node that starts to fetch an image, best first. Empty, meaning the registry, if no other node
+    /// has started.
     ///
-    /// **Nobody is sent to a node that waits for him**, directly or through others: they would wait for each other, and none
-    /// would ask the registry.
+    /// **A node is never sent to one that waits for it**, directly or indirectly: they would deadlock, and none would
+    /// ask the registry.
     pub(super) fn seek(
         &mut self,
         node: &NodeId,
@@ -103,7 +104,8 @@ impl Places {
         let getting = coming.iter().take(place).map(|known| &known.node);
         let found = having.chain(getting).filter(|other| is_there(other) && !waiting.contains(other));
         let mut found: Vec<(usize, NodeId)> = found.map(|other| (burden(other), other.clone())).collect();
-        // Of two with the same share, who has it comes before who gets it, and who began earlier before the others.
+        // At equal load, nodes that have the image come before those that are fetching it, and earlier downloads before
+        // later ones.
         found.sort_by_key(|(burden, _)| burden / SHARE);
         let sources: Vec<NodeId> = found.into_iter().map(|(_, other)| other).take(SOURCES_MAX).collect();
         if let Some(own) = coming.get_mut(place) {
@@ -112,14 +114,14 @@ impl Places {
         sources
     }
 
-    /// Who has an image, and who gets it.
+    /// The nodes that have an image, and those that are fetching it.
     pub(super) fn of(&self, image: &str) -> (Vec<&NodeId>, Vec<&NodeId>) {
         let here = self.here.iter().filter(|(_, images)| images.contains(image)).map(|(node, _)| node);
         let coming = self.coming.get(image).into_iter().flatten().map(|coming| &coming.node);
         (here.collect(), coming.collect())
     }
 
-    /// A node gets an image, or is about to tell that it has it. Returns where it stands among those who get it.
+    /// Records that a node is fetching an image, or is about to report it. Returns its position among the downloaders.
     pub(super) fn begin(&mut self, node: &NodeId, image: &str, now: Instant) -> usize {
         self.coming.retain(|_, nodes| {
             nodes.retain(|coming| now.saturating_duration_since(coming.since) < PATIENCE);
@@ -134,7 +136,7 @@ impl Places {
     }
 }
 
-/// Who waits for a node, directly or through others.
+/// The nodes that wait for a node, directly or indirectly.
 fn waiting_for<'a>(coming: &'a [Coming], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
     let (mut waiting, mut asked) = (BTreeSet::new(), vec![node]);
     while let Some(source) = asked.pop() {

@@ -1,4 +1,4 @@
-//! Images travel between nodes: whoever needs one asks the others before the registry.
+//! Peer-to-peer image distribution: a node that needs an image asks other nodes before the registry.
 //!
 //! ```text
 //! node ──tell, seek──► leader: who has which image, and who is getting it (places)
@@ -6,9 +6,9 @@
 //! ```
 //!
 //! Invariants:
-//! - **What an image consists of never goes through the managers**: they only say whom to ask.
+//! - **Image data never passes through the managers**: they only name the nodes to ask.
 //! - **A node gives an image only to nodes with a task that needs it**, and asks the leader who has one.
-//! - Nothing here is believed: the one who asked verifies digests, and goes to the registry where the others fail.
+//! - Peers are not trusted: the receiver verifies digests, and falls back to the registry.
 //! - All of it may be lost at any time. It costs another request to a registry.
 
 mod broker;

@@ -1,4 +1,4 @@
-//! Another node, asked for what an image consists of.
+//! Client that fetches an image's blobs from another node.
 
 use std::io;
 use std::pin::pin;
@@ -26,7 +26,7 @@ pub(super) struct Peer {
     pub(super) image: String,
     pub(super) channel: Channel,
     pub(super) clock: Arc<dyn Clock>,
-    /// So long it may say nothing.
+    /// Idle timeout.
     pub(super) patience: Duration,
     /// Bytes of all parts together: they take turns on one connection.
     pub(super) received: Arc<AtomicUsize>,
@@ -43,7 +43,10 @@ impl Peer {
                 return answer.map_err(|status| io::Error::other(transport::explain(&status)));
             }
             if self.received.load(Ordering::Relaxed) == before {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("nothing comes from node {}", self.node)));
+                return Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    format!("timed out waiting for data from node {}", self.node),
+                ));
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The leader's side: one stream to each node, on which each reader's subscriptions go out.
+//! The leader's log broker: keeps one stream to each node, on which it sends log subscriptions and tunnel requests, and
+//! relays the results.
 //!
 //! A subscription is for some tasks on one node, as that node's agent listened when it was asked. When the agent goes
 //! or listens anew, the subscription is over: a reader that follows makes another, from the last line on that it has.
@@ -26,7 +27,7 @@ use crate::store::Store;
 use crate::streams::Streams;
 use crate::transport::Caller;
 
-/// Orders on their way to a node: a reader that ends has one for each task that it followed.
+/// Requests buffered per node: a reader that ends sends one for each task that it followed.
 pub(crate) const NODE_DEPTH: usize = 1024;
 
 pub(super) type NodeSender = mpsc::Sender<Result<SubscriptionMessage, Status>>;
@@ -238,7 +239,7 @@ impl LogBroker {
         stream: &mut Streaming<PublishLogsMessage>,
         unfinished: &mut Option<mpsc::Sender<News>>,
     ) -> Result<(), Status> {
-        let gone = || Status::cancelled("nobody reads these logs any more");
+        let gone = || Status::cancelled("the log reader has disconnected");
         loop {
             let message = tokio::select! {
                 () = self.shared.stop.cancelled() => return Err(Status::aborted("this manager no longer leads")),
@@ -247,7 +248,7 @@ impl LogBroker {
             };
             let Some(message) = message else { return Ok(()) };
             let LogAnswer { id: subscription, mut lines, end } = message.into();
-            // An older release takes the order for one without tasks: whoever waits is told.
+            // An older release takes a tunnel request for a subscription without tasks: fail the waiting client.
             self.refuse_tunnel(node, &subscription);
             let reader = self.shared.readers().get(&subscription).cloned().ok_or_else(gone)?;
             unfinished.get_or_insert_with(|| reader.clone());

@@ -1,5 +1,4 @@
-//! Output of services' containers, and ways into them: the leader's broker asks the nodes that have them, and relays what
-//! they send.
+//! Service logs and tunnels into containers: the leader's broker requests them from the nodes and relays the data.
 
 mod broker;
 mod reader;

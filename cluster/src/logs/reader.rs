@@ -1,7 +1,7 @@
-//! One reader of a service's output: asks the nodes that have it, and puts what they say in order.
+//! One client's stream of service logs: subscribes to the nodes that have them and merges their lines by timestamp.
 //!
-//! First comes what there is, in order of time: a line waits until every node that was asked has said a later one, or all.
-//! Then, if it is followed, what is said from there on, as it comes.
+//! Existing lines come first, in time order: a line is held until every subscribed node has sent a later one, or has
+//! finished. With `follow`, new lines are then passed on as they arrive.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -20,16 +20,16 @@ use crate::store::View;
 
 /// Messages on their way to a reader, and from each node; the nodes wait when it is slow.
 pub(super) const DEPTH: usize = 16;
-/// How often it is looked whether asked nodes are still there.
+/// How often to check that subscribed nodes are still connected.
 const LOOK: Duration = Duration::from_secs(1);
-/// The same, while one is waited for that has yet to listen.
+/// The same, while waiting for a node to connect.
 const LOOK_SOON: Duration = Duration::from_millis(100);
-/// How long it is.
+/// How long to wait for a node to connect.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Lines that go out at once.
 const BATCH: usize = 512;
 
-/// What a reader hears.
+/// An item of the log stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Said {
     /// Some lines.
@@ -71,16 +71,15 @@ pub(super) struct Reader {
     /// Id of a service or of a task.
     target: String,
     options: LogOptions,
-    /// All that there was has been said: what comes is passed on at once.
+    /// All existing lines have been sent: new ones are passed on at once.
     live: bool,
-    /// Tasks that may have said something before the reader came: a tail is of these only.
+    /// Tasks that may have logged before the reader started: `tail` applies only to these.
     earlier: BTreeSet<TaskId>,
     /// Tasks whose node was asked.
     asked: BTreeSet<TaskId>,
-    /// Until then, a node that does not listen is waited for: it does so again in a moment where it or its manager was
-    /// started anew.
+    /// Until then, wait for a node that is not connected: it reconnects shortly after it or its manager has restarted.
     patient_until: Instant,
-    /// One is.
+    /// A node is being waited for.
     awaits: bool,
     /// Tasks to be asked for again at the next look.
     early: Vec<TaskId>,
@@ -252,7 +251,7 @@ impl Reader {
         true
     }
 
-    /// Notes why a node's part is missing; whoever follows hears it once.
+    /// Records why a node's lines are missing; a following client is notified once.
     fn miss(&mut self, node: &NodeId, reason: &str) {
         if !self.missing.contains_key(node) {
             let reason = format!("node {} {reason}", self.shared.name_of(node));
@@ -298,14 +297,14 @@ impl Reader {
                 }
                 self.shared.readers().remove(id);
                 if !error.is_empty() {
-                    self.miss(&node, &format!("has not said all: {error}"));
+                    self.miss(&node, &format!("sent incomplete logs: {error}"));
                 }
             }
             News::Broken => self.lose(id, "broke off"),
         }
     }
 
-    /// From time to time: whether those who were asked are still there, and whether tasks that did not run do so now.
+    /// Periodically checks that subscribed nodes are still connected, and retries tasks that were not running yet.
     fn look(&mut self) {
         let now = self.shared.surroundings.clock.instant();
         if now < self.look_at {
@@ -326,7 +325,7 @@ impl Reader {
         }
     }
 
-    /// What it has said is passed on. Its tasks are asked for again, if there is somebody to wait for them.
+    /// Lines already received are still passed on. When following, the tasks are subscribed to again.
     fn lose(&mut self, subscription: &str, reason: &str) {
         self.shared.readers().remove(subscription);
         let Some(open) = self.open.get_mut(subscription) else { return };
@@ -349,7 +348,8 @@ impl Reader {
             if !nodes.get(&open.node).is_none_or(has_it)
                 && let Some(listener) = nodes.remove(&open.node)
             {
-                // A task that says nothing would be followed for good: the node begins anew, with what is still read.
+                // A silent task would be followed forever: reset the node's stream, so that only active subscriptions
+                // are renewed.
                 listener.cut.cancel();
             }
         }

@@ -1,7 +1,8 @@
 //! Tunnels: bytes between a client at a manager and the container of a task, on whichever node it runs.
 //!
-//! A node has no open port. So it is told on its stream of orders, and calls in turn; from then on what the one sends is
-//! what the other is answered, and nothing of it is kept here: whoever is slow is waited for by their windows.
+//! A node has no open port, so the leader sends it a request on its subscription stream and the node calls back. From
+//! then on each side's request stream is the other's response stream. Nothing is buffered here: flow control windows
+//! provide backpressure.
 
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ use crate::api::tunnel_part::Part;
 use crate::error::Error;
 use crate::model::{LogOrder, NodeId, TaskId, TunnelEnd};
 
-/// What a node has to open its end: a program is started for it, perhaps on a busy machine.
+/// Time for a node to open its end: it starts a process, perhaps on a busy host.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What a node has to listen again, after another manager has taken over.
+/// Time for a node to reconnect after a leader change.
 const ARRIVAL: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(50);
 const REPLACED: &str = "the swarm has another leader now: run the command again";
@@ -71,7 +72,7 @@ impl LogBroker {
         self.waiting().insert(place.id.clone(), waiting);
         let order = LogOrder::Tunnel { id: place.id.clone(), task_id, end };
         orders.try_send(Ok(order.into())).map_err(|_| away())?;
-        // Cancel safe: whoever asks no more has given up the whole of it.
+        // Cancel safe: a caller that drops this has abandoned the tunnel.
         tokio::select! {
             () = stop.cancelled() => Err(unavailable(REPLACED.to_owned())),
             () = orders.closed() => Err(away()),
@@ -98,15 +99,15 @@ impl LogBroker {
         }
     }
 
-    /// A node calls to open its end: what it is to get.
+    /// Handles a node's callback for a tunnel. Returns the client's stream.
     ///
     /// # Errors
-    /// Nobody waits for it.
+    /// No client waits for it.
     pub(super) async fn join_tunnel(&self, node: &NodeId, mut parts: Streaming<TunnelPart>) -> Result<Parts, Status> {
         let Some(Part::Serves(id)) = parts.message().await?.and_then(|first| first.part) else {
-            return Err(Status::invalid_argument("the tunnel's order is missing"));
+            return Err(Status::invalid_argument("the tunnel request has no ID"));
         };
-        let gone = || Status::cancelled("nobody waits for this tunnel any more");
+        let gone = || Status::cancelled("the tunnel's client has disconnected");
         let mut waiting = self.waiting();
         // A node speaks for its own tasks only.
         if waiting.get(&id).is_none_or(|client| client.node != *node) {

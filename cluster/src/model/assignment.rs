@@ -1,4 +1,5 @@
-//! What a node is told to carry out, entry by entry: the dispatcher sends differences, the agent applies them.
+//! Assignments: the tasks, networks and secrets sent to a node. The dispatcher sends deltas, and the agent applies
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ pub struct AssignedNetwork {
     pub more_subnets: Vec<String>,
 }
 
-/// Who has an address on a network.
+/// An address on a network, and its owner.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkEndpoint {
     /// Where.
@@ -69,7 +70,7 @@ impl Keyed for NetworkEndpoint {
     }
 }
 
-/// How a service stands on a network.
+/// A service's name, virtual IP and ports on one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkService {
     /// Where.
@@ -103,7 +104,7 @@ impl Keyed for NetworkService {
 pub struct NetworkTables {
     /// UDP port of VXLAN.
     pub data_path_port: u32,
-    /// Clients of the routing mesh keep their addresses: every node's tasks know the way back to them.
+    /// Routing mesh clients keep their source addresses: every node's tasks can route replies to them.
     pub keeps_source: bool,
     /// Octets of a packet that gets from every node to every other; 0: not known.
     pub underlay_mtu: u32,
@@ -111,7 +112,7 @@ pub struct NetworkTables {
     pub untranslated: bool,
     /// Networks that have a task, a container or (ingress) a published port here.
     pub networks: Vec<AssignedNetwork>,
-    /// Everybody's addresses on those networks. What has not changed is shared with the tables before.
+    /// All addresses on those networks. Unchanged entries are shared with the previous tables.
     pub endpoints: KeyedSet<NetworkEndpoint>,
     /// The services on those networks, shared likewise.
     pub services: KeyedSet<NetworkService>,

@@ -1,4 +1,4 @@
-//! An address that is lent to a single container.
+//! A network attachment: the address allocated to a standalone container.
 
 use super::{AttachmentId, Meta, NetworkId, NodeId};
 

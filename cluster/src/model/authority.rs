@@ -1,4 +1,4 @@
-//! Whose root certificate counts while another one takes its place, and which nodes have followed.
+//! Root CA rotation state: which roots sign and are trusted, and which nodes have caught up.
 //!
 //! During a rotation the next root signs already, and every node trusts both. When each node has told that it does, and
 //! has a certificate of the next one, the present one goes.
@@ -29,7 +29,7 @@ impl RootCa {
         [&self.cert_pem, next].concat()
     }
 
-    /// How every node is to stand now.
+    /// The signer and the trusted roots that every node should have now.
     pub fn wanted(&self) -> NodeAuthority {
         let trusted = [Some(self), self.next()].into_iter().flatten();
         NodeAuthority {
@@ -55,7 +55,7 @@ impl RootCa {
 }
 
 impl Node {
-    /// Whether it has told that it stands so.
+    /// Whether the node has reported this signer and these trusted roots.
     pub(crate) fn follows(&self, wanted: &NodeAuthority) -> bool {
         self.authority.as_ref() == Some(wanted)
     }

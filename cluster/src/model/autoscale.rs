@@ -1,4 +1,5 @@
-//! How many tasks a service has that follows its load: quickly more, and fewer only when that would have done for minutes.
+//! The autoscaling policy: scales a service up quickly, and down only after fewer tasks would have sufficed for
+//! minutes.
 
 use skep_common::duration::SECOND_NS;
 
@@ -76,8 +77,8 @@ impl Service {
         wanted.min(limits.max_replicas).max(limits.min_replicas)
     }
 
-    /// How it stands after `running` of its tasks had this load; `None` if that is no news. `replicas` is what its
-    /// specification asks for, `now_ns` is in nanoseconds since the epoch.
+    /// The autoscale status after `running` tasks had this load; `None` if it is unchanged. `replicas` is the count in
+    /// the spec, `now_ns` is in nanoseconds since the epoch.
     pub(crate) fn follow(&self, replicas: u64, load: Load, running: u64, now_ns: i64) -> Option<AutoscaleStatus> {
         let limits = self.spec.autoscale.as_ref()?;
         let now = self.scaled(replicas);

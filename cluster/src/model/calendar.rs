@@ -1,4 +1,4 @@
-//! When a schedule is due: cron's five fields, read by the wall clock of a time zone.
+//! Cron schedules: computes when the five fields are next due, by the wall clock of a time zone.
 //!
 //! Zones are those of the machine (/usr/share/zoneinfo). Where the clocks are set forward, a time that is left out is due
 //! when they have been; where they are set back, a time that comes twice is due once. What is due every so many minutes
@@ -14,7 +14,7 @@ use jiff::{SignedDuration, Timestamp, Zoned};
 
 use super::Schedule;
 
-/// Why a schedule is none.
+/// Why a schedule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CalendarError {
     #[error(
@@ -27,7 +27,7 @@ pub(crate) enum CalendarError {
     Zone(String),
 }
 
-/// A schedule that can be asked.
+/// A parsed schedule.
 #[derive(Debug)]
 pub(crate) struct Calendar {
     cron: Cron,

@@ -1,4 +1,4 @@
-//! The swarm itself: its settings, its authority, and who may not come back.
+//! The cluster object: the swarm's settings, its root CA and its blacklisted nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

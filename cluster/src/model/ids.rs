@@ -1,4 +1,4 @@
-//! What names an object: one type for each kind, so that a node's id is never looked up among the tasks.
+//! Typed object IDs: one type for each kind, so that a node ID is never looked up among the tasks.
 
 use std::borrow::Borrow;
 use std::fmt;

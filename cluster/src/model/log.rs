@@ -1,4 +1,4 @@
-//! What containers have said, and what of it is asked for.
+//! Container log lines, log options, and the log broker's requests and responses.
 
 use super::{NodeId, ServiceId, TaskId, TunnelEnd};
 
@@ -27,11 +27,11 @@ pub struct LogLine {
 pub(crate) struct TaskLine {
     /// The task's service.
     pub service_id: ServiceId,
-    /// Whose container said it.
+    /// The task whose container wrote it.
     pub task_id: TaskId,
     /// Where that is.
     pub node_id: NodeId,
-    /// What was said.
+    /// The line.
     pub line: LogLine,
 }
 
@@ -50,7 +50,7 @@ pub struct LogOptions {
     pub stderr: bool,
 }
 
-/// What a node is asked for.
+/// A request from the log broker to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LogOrder {
     /// To send the output of some of its tasks.
@@ -62,7 +62,7 @@ pub(crate) enum LogOrder {
         /// Which part of it.
         options: LogOptions,
     },
-    /// To stop sending: nobody reads any more.
+    /// Stop sending: the reader has disconnected.
     Close {
         /// The order's.
         id: String,

@@ -1,10 +1,10 @@
-//! The swarm's nouns and what is true of them, wherever it is asked: the states of tasks and nodes, the place that a
-//! task fills, whether it is as its service wants it, how an update stands, constraints, subnets, assignments.
+//! The swarm's domain model and its shared rules: task and node states, slots, dirty checks, update status,
+//! constraints, subnets and assignments.
 //!
-//! Everybody who decides over the swarm or carries it out imports this, and none of them another: a rule that two of
-//! them need belongs here. Pure: no store, no clock, no wire. The generated types of [`crate::api`] are converted once,
-//! where they come in (`convert`); those of them that are values without optional parts, and what is told of a machine
-//! or a container and is only passed on, are the model's own.
+//! The reconcilers and the agent import this module, and not each other: a rule that two of them need belongs here.
+//! Pure: no store, clock or network. The generated types of [`crate::api`] are converted once, on entry (`convert`).
+//! Those that are plain values without optional parts, and host or container data that is only passed through, are used
+//! directly.
 
 mod assignment;
 mod attachment;

@@ -1,4 +1,4 @@
-//! What packets of encrypted overlays are sealed with on their way from one node to another.
+//! Derives the IPsec (ESP) keys that encrypt overlay traffic between two nodes.
 
 use std::net::Ipv4Addr;
 

@@ -1,4 +1,4 @@
-//! A machine of the swarm.
+//! The node object: a host in the swarm, with its spec and status.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -70,7 +70,8 @@ pub struct Node {
 impl Node {
     /// What is shown of one that has left.
     pub(crate) const LEFT: &str = "the node left the swarm";
-    /// How the message of one begins that cannot write. It is stored: other releases know such a node by these words.
+    /// Prefix of the status message of a node that cannot write to its disk. It is stored, and other releases match on
+    /// it.
     const CANNOT_WRITE: &str = "takes no new tasks: ";
 
     /// The status message of a node whose binary was replaced while its agent runs.
@@ -84,7 +85,8 @@ impl Node {
         condition(&self.status.message) == condition(message)
     }
 
-    /// What is shown of one that is there, and tells this of its disk. Every manager keeps it, and terminals get it.
+    /// The status message of a live node that reports this disk error. Sanitized and truncated, since every manager
+    /// stores it and terminals print it.
     pub(crate) fn message_of(disk_trouble: &str) -> String {
         let told: String = disk_trouble.chars().filter(|letter| !letter.is_control()).take(400).collect();
         if told.is_empty() { told } else { format!("{}{told}", Self::CANNOT_WRITE) }
@@ -100,7 +102,7 @@ impl Node {
         self.description.as_ref().map_or("", |description| &description.hostname)
     }
 
-    /// Whether it has ever registered. Who interrupts a `join` may leave one that has a certificate and no machine.
+    /// Whether it has ever registered. An interrupted `join` may leave a node that has a certificate but no host.
     pub(crate) fn has_come(&self) -> bool {
         self.description.is_some() || self.status.since_ns != 0
     }

@@ -1,5 +1,5 @@
-//! What a node has left when its tasks have taken their part: processors, memory, and the generic resources that it
-//! advertises, counted or by name.
+//! Resource accounting for a node: the CPU, memory and generic resources (counted or named) left after its tasks'
+//! reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,8 +70,8 @@ impl Free {
         wanted(reserved).filter(|(kind, amount)| self.amount(kind) < *amount)
     }
 
-    /// Thousandths of the node that would be taken with so many fewer reservations like this, of the kind that it asks for
-    /// and of which most is.
+    /// The node's utilization in thousandths with `fewer` such reservations removed, for the most used of the kinds
+    /// that the reservation requests.
     pub(crate) fn taken_of(&self, total: &Self, reserved: &Resources, fewer: usize) -> i64 {
         let fewer = i64::try_from(fewer).unwrap_or(i64::MAX);
         let taken = |(kind, amount): (Kind, i64)| {

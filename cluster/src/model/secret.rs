@@ -18,7 +18,7 @@ pub(crate) struct Blob {
     pub id: BlobId,
     /// What the system keeps of every object.
     pub meta: Meta,
-    /// Whether anybody may see what it holds.
+    /// Secret, config or registry login, which determines whether the data may be read.
     pub kind: BlobKind,
     /// Name and labels.
     pub annotations: Annotations,
@@ -35,7 +35,7 @@ pub(crate) struct Blob {
 /// `on_change` of a change after which tasks are replaced, whatever their services say.
 pub(crate) const RESTART: &str = "restart";
 
-/// Whether a running task can be told of another version like this.
+/// Whether this `on_change` value updates a running task in place.
 pub(crate) fn is_way_to_tell(on_change: &str) -> bool {
     on_change == "none" || on_change.strip_prefix("signal=").is_some_and(|name| signal::parse(name).is_ok())
 }

@@ -1,4 +1,4 @@
-//! What the user wants to run, and what the allocator gave it.
+//! The service object: the user's spec, its update status, and the endpoint that the allocator assigned.
 
 use std::collections::BTreeMap;
 
@@ -235,7 +235,8 @@ impl Service {
         self.spec.task.networks.iter().any(|network| network.target == *network_id)
     }
 
-    /// Its specification, and the one before while tasks may still be made of that: its update waits, or is taken back if it fails.
+    /// Its spec, and the previous one while tasks may still be created from that: the update is waiting, or would be
+    /// rolled back on failure.
     fn specs_to_come(&self) -> impl Iterator<Item = &ServiceSpec> {
         let is_undone = self.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback);
         let is_unproved = self.canary().is_some() || self.update_state() == UpdateState::Paused;
@@ -283,7 +284,7 @@ impl Service {
         self.spec.mode.is_job().then_some(status.iteration)
     }
 
-    /// Starts a job anew, with tasks of its own. `now_ns` is in nanoseconds since the epoch.
+    /// Starts a new iteration of a job, with its own tasks. `now_ns` is in nanoseconds since the epoch.
     pub(crate) fn start_job(&mut self, now_ns: i64) {
         let iteration = self.job_iteration().map_or(0, |last| last + 1);
         let status = self.job_status.get_or_insert_default();

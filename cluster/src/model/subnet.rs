@@ -1,5 +1,5 @@
-//! What a subnet that somebody asks for has to be. The control API checks it when it is asked for, the allocator when
-//! it is given: others may have been given in between.
+//! Validates requested subnets. The control API checks at request time and the allocator again at allocation, since
+//! other subnets may have been allocated in between.
 
 use std::net::Ipv4Addr;
 

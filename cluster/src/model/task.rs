@@ -1,4 +1,4 @@
-//! What is told of a task: its states, its place, and how its status goes on.
+//! The task object: its spec, its slot, and its status transitions.
 
 use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ pub const GRACE_DEFAULT_NS: i64 = 10 * SECOND_NS;
 /// For how long a task that is to stop keeps its connections, unless its service says.
 const STOP_DRAIN_DEFAULT_NS: i64 = 5 * SECOND_NS;
 
-/// Which place in its service a task fills.
+/// The slot that a task fills in its service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// Of a replicated service or job: the slot, from 1.
@@ -64,7 +64,7 @@ pub struct RestartPolicy {
 }
 
 impl RestartPolicy {
-    /// Nanoseconds before the next task runs, after so many failures in a row.
+    /// Restart backoff: nanoseconds before the next task runs, after this many consecutive failures.
     pub(crate) fn delay_after(&self, failures: u32) -> i64 {
         let delay = self.delay_ns.unwrap_or(RESTART_DELAY_DEFAULT_NS).max(0);
         let longest = self.delay_max_ns.unwrap_or(delay).max(delay);
@@ -102,7 +102,7 @@ pub struct TaskSpec {
     pub log_driver: Option<LogDriver>,
     /// Counter of `service update --force`.
     pub force_update: u64,
-    /// There is never more than one in a place: a node without managers stops it before another is started elsewhere.
+    /// At most one task runs per slot: a node that loses its managers stops it before another is started elsewhere.
     pub single: bool,
     /// For how long a task that is to stop keeps its connections at most; `None`: `STOP_DRAIN_DEFAULT_NS`.
     pub stop_drain_ns: Option<i64>,
@@ -164,7 +164,7 @@ pub struct PortStatus {
 pub struct TaskStatus {
     /// It only grows.
     pub state: TaskState,
-    /// When that was reached, nanoseconds since the epoch (clock of who reports it).
+    /// When that state was reached, in nanoseconds since the epoch (the reporter's clock).
     pub timestamp_ns: i64,
     /// "started", "preparing", …
     pub message: String,
@@ -180,7 +180,7 @@ pub struct TaskStatus {
     pub running_at_ns: i64,
     /// Still in its state, but about to be stopped by its node: new connections go elsewhere.
     pub draining: bool,
-    /// The task's own, as soon as its node would stop it by itself.
+    /// The task's own `single_since`, once its node would stop it on lease expiry.
     pub single_since: u64,
 }
 
@@ -240,10 +240,10 @@ pub struct Task {
     pub job_iteration: Option<u64>,
     /// The node that it should be on; empty: any. One that runs elsewhere is replaced there, and stopped after that.
     pub preferred_node: NodeId,
-    /// Which service has to come before it, in words; "" once that was there. It is not made RUNNING before.
+    /// Describes the dependency that it waits for; "" once that is met. It is not made RUNNING before.
     pub waits_for: String,
-    /// Why the task before it may still run, in words; "" where it does not. It is not made RUNNING before. Of one that runs:
-    /// why it does not leave its drained node.
+    /// Describes why its predecessor may still run; "" if it does not. It is not made RUNNING before. For a running
+    /// task: why it does not leave its drained node.
     pub waits_out: String,
     /// `spec_version` of the service that made it the only one of its place while it was on its node already; 0: it always
     /// was.
@@ -273,8 +273,8 @@ impl Task {
         if self.waiting_since_ns == 0 { self.meta.created_at_ns } else { self.waiting_since_ns }
     }
 
-    /// The task with no moment later than `now_ns`; `None` if it has none. The clock was set back, or a leader went
-    /// before whose clock is ahead: who waits for so long after such a moment would first wait for the clock.
+    /// The task with its timestamps clamped to `now_ns`; `None` if none is later. After the clock was set back, or a
+    /// leader's clock was ahead, delays counted from such a timestamp would last too long.
     pub(crate) fn brought_back_to(&self, now_ns: i64) -> Option<Self> {
         let waits = self.desired_state == TaskState::Ready;
         let ahead = self.waits_since_ns().saturating_sub(now_ns).max(0);
@@ -315,7 +315,7 @@ impl Task {
         (waits && self.failures_so_far() > 1).then_some(self.not_before_ns)
     }
 
-    /// When it got on last, in nanoseconds since the epoch; `None` while it is not to run, or runs.
+    /// When it last made progress, in nanoseconds since the epoch; `None` if it runs or is not meant to.
     pub(crate) fn stands_still_since_ns(&self) -> Option<i64> {
         let on_its_way = self.desired_state == TaskState::Running && self.state() < TaskState::Running;
         on_its_way.then(|| self.applied_at_ns().max(self.waits_since_ns()))
@@ -341,8 +341,9 @@ impl Task {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
     }
 
-    /// Whether the tasks of a service fail, so that no more of them are moved for a request of that time (nanoseconds since the
-    /// epoch): one has come since and ended by itself, or has and is followed by none, or waits to follow one that has failed.
+    /// Whether a service's tasks are failing, so that a rebalance requested at this time (nanoseconds since the epoch)
+    /// moves no more: a task created since has exited, or one has exited without a replacement, or one waits to replace
+    /// a failed task.
     pub fn ends_moves<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
         let tasks: Vec<&Self> = tasks.into_iter().filter(|task| task.desired_state < TaskState::Remove).collect();
         let filled: BTreeSet<Place> = tasks.iter().filter(|task| task.is_wanted()).map(|task| task.place()).collect();
@@ -372,7 +373,7 @@ impl Task {
             || [MACHINE_WENT_DOWN, LEASE_EXPIRED].iter().any(|reason| self.status.err.ends_with(reason))
     }
 
-    /// Whether the room that it has had on its node is for the next task in its place.
+    /// Whether its reservation on its node is kept for the next task in its slot.
     pub(crate) fn hands_room_on(&self) -> bool {
         self.has_started() && self.job_iteration.is_none()
     }
@@ -418,8 +419,8 @@ impl Task {
         host_ports(&self.endpoint.ports)
     }
 
-    /// All that its node is told by it. What the node itself reports, how often the object was written, and the words for
-    /// why it waits are no news to it. Nothing is copied: every report of every task comes by.
+    /// The fields that matter to its node. Changes to the node's own status reports, the object version and the waiting
+    /// reasons need not be sent. Nothing is copied, since this runs for every task report.
     pub(crate) fn told(&self) -> impl PartialEq + '_ {
         let Self {
             status: _,
@@ -485,7 +486,7 @@ impl TaskStatus {
         })
     }
 
-    /// The status with what its node reports, or `None` if that is no news, or nothing that a node may say.
+    /// The status with its node's report applied; `None` if nothing changes or a node may not report that state.
     /// `now_ns` is the leader's clock in nanoseconds since the epoch.
     pub(crate) fn reported(&self, report: &Self, now_ns: i64) -> Option<Self> {
         if !(TaskState::Accepted..=TaskState::Rejected).contains(&report.state) {

@@ -1,5 +1,5 @@
-//! Whether a task is as its service wants it, and what it can take over from its service while it runs. The orchestrator
-//! replaces one that is not, and who shows how an update goes on counts those that are.
+//! Compares a task with its service's spec: whether it is dirty and must be replaced, and which changes can be applied
+//! in place. The orchestrator replaces dirty tasks, and progress displays count the up-to-date ones.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use super::{
     constraints,
 };
 
-/// How the reason begins why a task that runs has not taken over what it should.
+/// Prefix of the status error of a running task whose in-place update has not been applied.
 pub const NOT_ADJUSTED: &str = "not changed yet: ";
 
-/// Whether an update has to replace the task; `node` is where it is, if that is known. What `renewed` takes over is no
-/// reason.
+/// Whether an update has to replace the task; `node` is its node, if known. Changes that can be applied in place do not
+/// count.
 pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     task.spec_version != service.spec_version
         && !(endpoint_fits(&service.spec.endpoint, task) && spec_fits(&service.spec.task, task, node))
@@ -57,8 +57,8 @@ pub(crate) fn replaces(before: &ServiceSpec, wanted: &ServiceSpec) -> bool {
         || had.iter().filter(is_of_host).ne(has.iter().filter(is_of_host))
 }
 
-/// The task with what it takes over from its service without another container: limits, published ports of the routing
-/// mesh, the restart policy, its placement. `None` if it has all of that. One that has to be replaced takes new ports and files only.
+/// The task with the changes that need no new container: limits, routing mesh ports, the restart policy and placement.
+/// `None` if it is up to date. A dirty task gets only new ports and files.
 pub(crate) fn renewed(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     if task.spec_version == service.spec_version || task.state() < TaskState::Pending {
         return None;
@@ -81,14 +81,14 @@ pub(crate) fn renewed(service: &Service, task: &Task, node: Option<&Node>) -> Op
         renewed.endpoint.ports.clone_from(&given.ports);
     }
     if renewed.spec.resources != task.spec.resources {
-        // For want of them it may have failed.
+        // It may have failed for lack of resources.
         (renewed.failures, renewed.not_before_ns) = (0, 0);
     }
     (renewed != *task).then_some(renewed)
 }
 
-/// The mesh leads the clients of all of a service's ports to all of its tasks, also to those that an update has not reached. Where
-/// the ports that they have lead within them stays as it is.
+/// The routing mesh forwards all of a service's ports to all of its tasks, including those that an update has not
+/// reached. The target ports of their existing ports stay unchanged.
 fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     let was_asked_for = |own: &PortConfig| {
         let is_it = |asked: &PortConfig| (asked.protocol, asked.target_port) == (own.protocol, own.target_port);
@@ -119,7 +119,7 @@ fn with_new_files(service: &Service, task: &Task) -> Option<Task> {
     swapped.filter(|swapped| swapped != task)
 }
 
-/// The task's specification as it is once it has taken over from `wanted` what it can.
+/// The task's spec after applying what can be changed in place from `wanted`.
 fn taken_over(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> TaskSpec {
     let mut spec = task.spec.clone();
     // The kernel changes them under a program that runs.
@@ -160,7 +160,7 @@ fn taken_over(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> TaskSpec {
     spec
 }
 
-/// A file holds another version from here on, where that was said of it.
+/// Switches a file to the wanted version, if that is marked as in-place.
 fn take_over_file(present: &mut BlobReference, wanted: &BlobReference) {
     if wanted.in_place || wanted.version == present.version {
         (present.version, present.in_place) = (wanted.version, wanted.in_place);
@@ -171,7 +171,7 @@ fn spec_fits(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> bool {
     *wanted == task.spec || *wanted == taken_over(wanted, task, node)
 }
 
-/// Whether the task has a leg on the network of the routing mesh, so that any of its ports can lead to it.
+/// Whether the task has an endpoint on the ingress network, so that any routing mesh port can be forwarded to it.
 fn is_meshed(task: &Task) -> bool {
     let asked = |network: &str| task.spec.networks.iter().any(|asked| asked.target == *network);
     task.networks.iter().any(|network| !network.address.is_empty() && !asked(&network.network_id))

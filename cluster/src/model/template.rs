@@ -1,4 +1,5 @@
-//! What a task's templates can name: the same for its node, which expands them, and for the leader, which tells its host name.
+//! The variables available in a task's templates. They are the same on its node, which expands the templates, and on
+//! the leader, which publishes its host name.
 
 use serde_json::{Value, json};
 

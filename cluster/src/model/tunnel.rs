@@ -1,4 +1,4 @@
-//! What a tunnel leads to: bytes between somebody at a manager and the container of a task, on whichever node, or the node
+//! Tunnel targets. A tunnel carries bytes between a client at a manager and a task's container on any node, or the node
 //! itself.
 
 /// Something that bytes are sent to and come from: in a container, unless it says otherwise.

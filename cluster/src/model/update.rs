@@ -1,4 +1,4 @@
-//! How the update of a service stands.
+//! Configuration and phase of a service's rolling update.
 
 use skep_common::duration::SECOND_NS;
 
@@ -96,7 +96,7 @@ impl Service {
         }
     }
 
-    /// Whether an update leaves what runs in a place as it is: the next task could be on `node` only, which is to take none.
+    /// Whether an update skips a slot: its next task could only run on `node`, which accepts none.
     pub fn passes_over(&self, place: &Place, node: &Node) -> bool {
         let takes_none = node.spec.availability != NodeAvailability::Active || node.cannot_write();
         takes_none && self.only_node(place) == Some(node.id.as_str())

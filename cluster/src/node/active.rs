@@ -1,4 +1,5 @@
-//! A node in a swarm: its worker always, its manager while it has the role, its certificate kept valid.
+//! Supervises a node that is in a swarm: always runs its worker, runs its manager while it has that role, and keeps its
+//! certificate valid.
 
 mod address_change;
 mod certificate;
@@ -38,7 +39,7 @@ use crate::raft::{RaftNode, SystemFiles};
 use crate::store::{Store, View};
 use crate::transport::{Caller, Lane, Managers, Peers, Tls};
 
-/// So often the machine is cleared of a swarm that it leaves, if it does not succeed before.
+/// Attempts to remove the swarm's containers and networks from the host when leaving.
 const CLEAR_ATTEMPTS: u32 = 3;
 
 /// A node in a swarm.
@@ -57,7 +58,7 @@ pub(super) struct Active {
     session_trouble: watch::Sender<Option<String>>,
     /// Why the worker cannot write.
     disk_trouble: watch::Sender<String>,
-    /// Why the node is not what its role asks for.
+    /// Why the node cannot fulfil its role.
     error: Mutex<String>,
     /// Why it runs no tasks.
     worker_error: Mutex<String>,
@@ -67,7 +68,7 @@ pub(super) struct Active {
     replacing: tokio::sync::Mutex<()>,
     /// Ends the present worker; another takes its place.
     worker: Mutex<CancellationToken>,
-    /// The certificate's key was in the clear, and is to be so no more.
+    /// Signals that the certificate's key was stored unencrypted and must be replaced.
     fresh_certificate: Arc<Notify>,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -139,7 +140,7 @@ impl Active {
         self.stop_manager().await;
     }
 
-    /// The entrance to the manager's services, if this node is one.
+    /// The proxy to the manager's services, if this node is a manager.
     pub(super) fn gate(&self) -> Option<Gate> {
         self.manager.borrow().as_ref().map(|manager| manager.gate())
     }
@@ -150,7 +151,8 @@ impl Active {
         Some(format!("This manager does not work: {reason}"))
     }
 
-    /// What a user reads while its manager does not run or waits for its disk, if its worker uses another one.
+    /// The message for users while this node's manager is down or blocked on its disk, if its worker uses another
+    /// manager.
     pub(super) fn why_another_is_asked(&self) -> Option<String> {
         let manager = self.manager.borrow().clone();
         let words = match manager {
@@ -165,7 +167,7 @@ impl Active {
         self.tls.current().identity.clone()
     }
 
-    /// The way to the managers.
+    /// The connections to the managers.
     pub(super) fn managers(&self) -> Arc<Managers> {
         self.managers.clone()
     }
@@ -193,7 +195,7 @@ impl Active {
             (true, true) => LocalState::Active,
             (false, true) => LocalState::Pending,
         });
-        // Before what follows from it.
+        // The cause comes before its consequences.
         if info.error.is_empty() {
             info.error = get(&self.address_trouble);
         }
@@ -260,12 +262,12 @@ impl Active {
         })
     }
 
-    /// Returns when whoever stops the agent finds it locked, if the swarm wants it so.
+    /// If autolock is on, waits until the keys on disk are encrypted, so that a restarted agent is locked.
     async fn wait_for_lock(&self, view: &View) -> Result<(), NodeError> {
         let Some(cluster) = view.cluster() else { return Ok(()) };
         let locked = self.files.keys().follow(cluster.unlock_version);
         self.clock().limit(self.config.timing.request(), locked).await.map_err(|_| {
-            let words = "this manager's keys are not sealed with the swarm's unlock key yet; see the agent's log";
+            let words = "this manager's keys are not encrypted with the swarm's unlock key yet; see the agent's log";
             NodeError::refused(ErrorKind::Timeout, words)
         })
     }
@@ -353,15 +355,15 @@ impl Active {
         for _ in 1..CLEAR_ATTEMPTS {
             match self.config.executor.leave().await {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::warn!(%error, "the machine is not cleared yet"),
+                Err(error) => tracing::warn!(%error, "cannot remove the swarm's containers and networks; retrying"),
             }
             self.clock().sleep(self.config.timing.scale(1000)).await;
         }
         self.config.executor.leave().await
     }
 
-    /// Has the others send nothing more here before the containers go. Leaving works without it, too: then they wait
-    /// for heartbeats.
+    /// Notifies the leader, so that no more traffic is sent here before the containers are removed. If that fails, the
+    /// others wait for the heartbeat timeout.
     async fn sign_off(&self) {
         let asking = async {
             for _ in self.managers.known() {
@@ -381,7 +383,8 @@ impl Active {
         }
     }
 
-    /// Returns when a manager that is to be a worker is one, or has had its time for it: the others know of a demotion first.
+    /// Waits until a manager that is being demoted is a worker, or the timeout passes: the other managers learn of a
+    /// demotion first.
     async fn see_demotion_through(&self) {
         if self.manager.borrow().is_none() {
             return;
@@ -563,7 +566,7 @@ impl Active {
                     delay = self.config.timing.scale(100);
                 }
                 Err(error) => {
-                    tracing::error!(error = %chain(&error), "the node is not what its role asks for");
+                    tracing::error!(error = %chain(&error), "the node cannot fulfil its role");
                     self.set_error(chain(&error));
                     delay = (delay * 2).min(self.config.timing.scale(30_000));
                 }
@@ -601,7 +604,7 @@ impl Active {
         Ok(())
     }
 
-    /// Asks these from now on, also after a restart.
+    /// Uses these managers from now on, and persists them.
     fn know_managers(&self, managers: Vec<api::ManagerPeer>) -> Result<(), NodeError> {
         let known: Vec<KnownManager> =
             managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
@@ -630,7 +633,7 @@ impl Active {
                 self.stop_manager().await;
                 self.forget_raft()
             }
-            // Its manager could not run: promoted again, it is to begin anew.
+            // Its manager could not run. If it is promoted again, it must start with empty state.
             (NodeRole::Worker, None) if self.files.raft_dir().exists() => self.forget_raft(),
             (NodeRole::Manager, Some(manager)) => {
                 if *manager.membership().borrow() == Membership::Removed {
@@ -686,7 +689,7 @@ fn get(text: &Mutex<String>) -> String {
     text.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Docker's words for a manager that would leave.
+/// Docker's message for a manager that tries to leave.
 fn refusal(raft: &RaftNode) -> String {
     let mut text = String::from("You are attempting to leave the swarm on a node that is participating as a manager. ");
     let members = raft.members();

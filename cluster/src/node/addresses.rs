@@ -1,4 +1,4 @@
-//! Whether the machine still has the addresses at which the others reach this node, and which ones it has instead.
+//! Detects whether the host still has the addresses at which other nodes reach this one, and which it has instead.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -6,7 +6,8 @@ use super::setup::Addresses;
 use super::state::{Own, State};
 use crate::transport::{address_towards, join_host_port};
 
-/// Where a machine's way out begins when it knows no other manager (RFC 5737: nobody has it, and nothing is sent).
+/// Destination for finding the host's outbound address when no other manager is known (RFC 5737: unassigned, and
+/// nothing is sent).
 const OUTSIDE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 /// So many addresses of a machine are remembered: some get another every day.
 const BESIDE_MAX: usize = 8;
@@ -20,12 +21,12 @@ pub(super) enum Finding {
     Seen(Own, Vec<IpAddr>),
     /// The machine has others.
     Moved(Addresses),
-    /// This one is gone, and the way to the others begins at one that the machine had beside it.
+    /// This address is gone, and the route to the other nodes uses an address that the host already had alongside it.
     Lost(IpAddr),
 }
 
 impl Finding {
-    /// What only the machine's owner can mend, and how; "" for nothing.
+    /// The error that only the host's administrator can fix, with the remedy; "" if there is none.
     pub(super) fn trouble(&self) -> String {
         let Self::Lost(ip) = self else { return String::new() };
         format!(
@@ -63,8 +64,8 @@ pub(super) fn for_nodes(state: &State) -> String {
     }
 }
 
-/// A manager's advertised address, if the machine has never had it, and where the manager is found from within: not every router that
-/// translates addresses sends a machine's packets back to it.
+/// A manager's advertised address, if the host has never had it, and the local address to use instead: not every NAT
+/// router supports hairpinning.
 pub(super) fn way_to_itself(state: &State) -> Option<(SocketAddr, SocketAddr)> {
     let advertise: SocketAddr = state.advertise_addr.parse().ok()?;
     let mut listen: SocketAddr = state.listen_addr.parse().ok()?;
@@ -103,7 +104,8 @@ fn compare(
     }
     // Without a way out the machine has no address yet, and not another one.
     let Some(outward) = outward.filter(|ip| !ip.is_unspecified() && is_own(*ip)) else { return Finding::Same };
-    // A private link or a VPN is down, or not up yet. On the public one the node would be cut off, or read by everybody.
+    // A private link or VPN is down, or not up yet. On the public link the node would be cut off, or its traffic
+    // exposed.
     if state.beside.contains(&outward) {
         return Finding::Lost(if lost.advertise { advertise.ip() } else { data_path });
     }

@@ -1,8 +1,8 @@
-//! Whether a request is let in.
+//! Authorizes incoming gRPC requests by the caller's certificate and current role.
 //!
-//! A manager that was away works from an old state until it has heard of the leader, and may have been promoted or
-//! demoted since. So everywhere the certificate counts; what has become of its owner since counts where the leader
-//! answers, whose state is whole. Raft's own messages have to pass before that: there its membership counts.
+//! A manager that was offline has stale state until it hears from the leader, and nodes may have been promoted or
+//! demoted since. So the certificate is checked everywhere, and the caller's current role only on the leader, whose
+//! state is complete. Raft's own messages must pass before that, and are checked against the Raft membership.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -18,13 +18,13 @@ use crate::store::{Store, View};
 use crate::transport::access::{Access, Place, allows, rule};
 use crate::transport::{Caller, Complaints, Peer};
 
-/// Whom a manager speaks for when it passes a request on; from others it means nothing.
+/// The header with the original caller of a request that a manager forwards. Only managers may set it.
 pub(super) const CALLER: &str = "skep-caller";
 /// In [`CALLER`]: a node that has no certificate.
 const NOBODY: &str = "-";
 const RAFT: &str = "/skep.v1.Raft";
 
-/// Who asks for what.
+/// A request's method and caller.
 #[derive(Debug, Clone)]
 pub(super) struct Call {
     pub path: String,
@@ -41,7 +41,7 @@ impl Call {
     /// Reads it from a request's head.
     ///
     /// # Errors
-    /// If there is no such method, or somebody speaks for others who may not.
+    /// If the method does not exist, or a non-manager sets the caller header.
     pub(super) fn read(request: &mut Request<Body>) -> Result<Call, Status> {
         let path = request.uri().path().to_owned();
         let (access, place, _) = rule(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
@@ -60,7 +60,7 @@ impl Call {
         Ok(Call { path, place, caller, passed_on, access, peer })
     }
 
-    /// Whether it may come in, by the certificates. Who was removed stays out, however old the state is here.
+    /// Authorizes the call by its certificates. A removed node is rejected, however stale the local state is.
     ///
     /// # Errors
     /// Why it may not.
@@ -80,8 +80,7 @@ impl Call {
         }
     }
 
-    /// Whether it may be answered, by a state that is whole. The certificate of a manager that was demoted is valid for
-    /// a while yet.
+    /// Authorizes the call against the complete state. A demoted manager's certificate stays valid for a while.
     ///
     /// # Errors
     /// Why it may not.
@@ -117,7 +116,7 @@ impl Call {
         (!self.passed_on).then(|| self.peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()))
     }
 
-    /// Tells the log of a refusal, if it does not know of it.
+    /// Logs a rejection, throttled.
     pub(super) fn refused(&self, status: &Status, complaints: &Complaints) {
         let Some(unsaid) = complaints.unsaid(self.peer.addr, status.message()) else { return };
         let from = self.peer.addr.map(|addr| addr.to_string());
@@ -125,7 +124,7 @@ impl Call {
         tracing::warn!(path = self.path, from, node, reason = status.message(), unsaid, "refused a request");
     }
 
-    /// The value of [`CALLER`] for whoever answers instead.
+    /// The value of [`CALLER`] for the manager to which the request is forwarded.
     ///
     /// # Errors
     /// If the caller cannot be written in a header.
@@ -156,7 +155,7 @@ fn has_left_raft(caller: &Caller, view: &View, raft: &RaftNode) -> bool {
 }
 
 fn read_caller(value: &HeaderValue) -> Result<Option<Caller>, Status> {
-    let malformed = || Status::invalid_argument("the caller's name was passed on in an unknown form");
+    let malformed = || Status::invalid_argument("malformed caller header in a forwarded request");
     let text = value.to_str().map_err(|_| malformed())?;
     if text == NOBODY {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! The first transaction of a swarm. It lies sealed beside the raft files until it has been committed, so that an
-//! agent killed in the middle of `swarm init` completes it when it is started again.
+//! The bootstrap transaction of a swarm. It is stored encrypted next to the Raft files until it is committed, so that
+//! an agent killed during `swarm init` completes it after a restart.
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 10_000;
 /// Refuses settings that no swarm can have.
 ///
 /// # Errors
-/// What of them cannot be.
+/// The invalid setting.
 pub(super) fn check_settings(request: &InitRequest) -> Result<(), NodeError> {
     let Some(spec) = &request.spec else { return Ok(()) };
     check_heartbeat(spec.dispatcher_heartbeat_ns).map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
@@ -41,7 +41,7 @@ pub(super) fn check_settings(request: &InitRequest) -> Result<(), NodeError> {
 /// Cluster, first node and ingress network.
 ///
 /// # Errors
-/// What of the request cannot be.
+/// The invalid part of the request.
 pub(super) fn first_objects(
     node: &Caller,
     authority: RootCa,
@@ -171,7 +171,8 @@ pub(super) fn load(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction
     StoreTransaction::decode(plain.as_slice()).map(Some).map_err(|error| damaged(error.to_string()))
 }
 
-/// It has been committed. Whoever sees that first says so: the leader, or who seals the files anew.
+/// Removes the file once the transaction is committed. Called by the leader or by key re-encryption, whichever notices
+/// first.
 ///
 /// # Errors
 /// If the file cannot be removed.
@@ -250,7 +251,7 @@ pub(super) fn surviving(view: &View, node_id: &str, addr: &str, now_ns: i64) -> 
             create(kept)
         })
         .collect();
-    // Its objects name versions of the old log, and a new one begins to count anew.
+    // Its objects carry versions from the old log, and a new log restarts its indexes.
     StoreTransaction { actions, time_ns: now_ns, version_base: view.version(), ..Default::default() }
 }
 

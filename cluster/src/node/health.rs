@@ -1,11 +1,11 @@
-//! A look at this node's part in its swarm from beside its agent: whether it is ready, and its numbers.
+//! Readiness and metrics of this node's swarm role, for components outside the agent.
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 
 use super::local::Standing;
 
-/// What the node of an agent is now, as soon as that runs. Clones look at the same.
+/// A handle to the status of an agent's node, available once the agent runs. Clones share it.
 #[derive(Clone, Default)]
 pub struct Vitals(pub(super) watch::Sender<Option<Standing>>);
 
@@ -17,7 +17,7 @@ impl Vitals {
         standing.wait_for(Option::is_some).await.ok();
     }
 
-    /// Why this node does not do its whole part in a swarm; `None` if it does.
+    /// Why this node is not fully functional in a swarm; `None` if it is.
     pub fn hindrance(&self) -> Option<String> {
         let known = self.0.borrow().clone();
         match known {
@@ -29,7 +29,7 @@ impl Vitals {
         }
     }
 
-    /// Has told how it stands now: of a manager raft, and of the leader the whole swarm.
+    /// Registers the current metrics: Raft's on a manager, and the whole swarm's on the leader.
     pub fn register(&self, registry: &mut Registry) {
         let known = self.0.borrow().clone();
         if let Some(Standing::Member(active)) = known {

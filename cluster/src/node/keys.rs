@@ -1,8 +1,9 @@
-//! `certificates/raft.key`: the keys that seal a node's other files, themselves sealed by the unlock key where the swarm
-//! locks its managers.
+//! Encryption-at-rest keys in `certificates/raft.key`. They encrypt the node's other files, and are themselves
+//! encrypted with the unlock key when autolock is on.
 //!
-//! Only this one file depends on the unlock key, so that another one is taken into use by one replacement. When a lock is
-//! put on, a fresh key is taken in front of the one that was in the clear; that goes once nothing is sealed with it.
+//! Only this file depends on the unlock key, so rotating that key replaces one file. When autolock is turned on, a
+//! fresh key is put in front of the one that was stored in plaintext, which is dropped once no file is encrypted with
+//! it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::model::Cluster;
 use crate::raft::DiskKey;
 
 const VERSION: u32 = 1;
-/// Of a file that holds a key and nothing else: a node that was never locked.
+/// Size of a file that holds only a raw key, on a node that was never locked.
 const PLAIN_BYTES: usize = 32;
 
 /// The file, where it is more than a key.
@@ -35,10 +36,10 @@ struct Content {
     keys: String,
 }
 
-/// How the swarm wants its managers' keys to be kept.
+/// The swarm's autolock setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Lock {
-    /// What seals them, if something does.
+    /// The unlock key, if autolock is on.
     pub key: Option<UnlockKey>,
     /// Grows with every change.
     pub version: u64,
@@ -46,7 +47,7 @@ pub(super) struct Lock {
 
 impl Lock {
     /// # Errors
-    /// If the swarm's key is none.
+    /// If the swarm's unlock key is malformed.
     pub(super) fn of(cluster: &Cluster) -> Result<Self, CaError> {
         let key = Some(&cluster.unlock_key).filter(|key| !key.is_empty());
         Ok(Self { key: key.map(|key| UnlockKey::parse(key)).transpose()?, version: cluster.unlock_version })
@@ -62,7 +63,7 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Of a new node.
+    /// Generates and stores the keys of a new node.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -72,7 +73,7 @@ impl Keys {
         Self::new(path, &bytes, Lock::default())
     }
 
-    /// Those in the file.
+    /// Loads the keys from the file.
     ///
     /// # Errors
     /// [`NodeError::Locked`] if they are sealed and no key is given, [`CaError::UnlockKey`] if it is not the one; or the
@@ -116,19 +117,19 @@ impl Keys {
         self.lock().key.is_some()
     }
 
-    /// Which of the swarm's changes they follow.
+    /// The version of the autolock setting that the file reflects.
     pub(super) fn lock_version(&self) -> u64 {
         self.lock().version
     }
 
-    /// Returns when they follow this change of the swarm's, or a later one.
+    /// Waits until the file reflects this version of the autolock setting or a later one.
     pub(super) async fn follow(&self, version: u64) {
         // The sender is held here.
         let _ = self.lock.subscribe().wait_for(|lock| lock.version >= version).await;
     }
 
-    /// Seals them with another unlock key, or with none. What was in the clear before is to be sealed anew: then there is
-    /// a fresh key, and [`DiskKey::has_older`] until [`Keys::forget_older`].
+    /// Encrypts the keys with another unlock key, or with none. If they were in plaintext before, the other files must
+    /// be re-encrypted: a fresh key is added, and [`DiskKey::has_older`] holds until [`Keys::forget_older`].
     ///
     /// # Errors
     /// If the file cannot be written. All is as before then.
@@ -140,7 +141,7 @@ impl Keys {
         self.save(&bytes, lock)
     }
 
-    /// Nothing is sealed with older keys any more.
+    /// Drops the older keys, once no file is encrypted with them.
     ///
     /// # Errors
     /// As [`Keys::change`].
@@ -148,8 +149,8 @@ impl Keys {
         self.save(&self.disk.newest(), self.lock())
     }
 
-    /// They stay sealed as they are, but follow none of the swarm's changes: one made anew of an older state counts those
-    /// again from there.
+    /// Resets the autolock version and leaves the encryption as it is: a swarm recreated from an older state counts
+    /// versions from that state.
     ///
     /// # Errors
     /// As [`Keys::change`].
@@ -165,7 +166,7 @@ impl Keys {
         self.save(&DiskKey::generate(), Lock::default())
     }
 
-    /// The file first: what a key has sealed that is not in it would be lost.
+    /// Writes the file before using the keys: data encrypted with an unsaved key would be lost.
     fn save(&self, bytes: &[u8], lock: Lock) -> Result<(), NodeError> {
         let written = match (&lock.key, lock.version) {
             (None, 0) if bytes.len() == PLAIN_BYTES => bytes.to_vec(),
@@ -188,7 +189,8 @@ impl Keys {
     }
 }
 
-/// The lock's version is part of the seal: who can write the file cannot make an old key count as a newer one.
+/// The autolock version is authenticated, so write access to the file is not enough to pass off an old key as a newer
+/// one.
 fn place(version: u64) -> Vec<u8> {
     format!("keys {version}").into_bytes()
 }

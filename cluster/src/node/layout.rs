@@ -1,4 +1,4 @@
-//! Where the node keeps what, and the lock that makes it the only one.
+//! The node's directory layout, and the file lock that allows only one agent per root.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -86,7 +86,7 @@ impl Layout {
         Ok(())
     }
 
-    /// From here on the node is in the swarm.
+    /// Atomically moves the staged state into place, which makes the node a swarm member.
     ///
     /// # Errors
     /// If the directory cannot be renamed or synced.
@@ -97,7 +97,7 @@ impl Layout {
         Ok(files::sync_directory(&self.root)?)
     }
 
-    /// From here on it is not.
+    /// Atomically removes the state, which ends the node's membership.
     ///
     /// # Errors
     /// If the directory cannot be renamed, synced or removed.

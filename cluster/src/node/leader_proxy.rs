@@ -1,5 +1,5 @@
-//! In front of all services of a manager: lets in who may call, and passes on to the leader what only the leader
-//! answers. Requests are passed on as they are, streams included.
+//! The gRPC front end of a manager: authorizes callers and proxies leader-only requests to the Raft leader. Requests
+//! are forwarded unchanged, streams included.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -42,16 +42,16 @@ const PREFIX_BYTES: usize = 5;
 const REQUEST_BYTES_MAX: usize = client::REQUEST_BYTES_MAX + PREFIX_BYTES;
 /// The largest request of a node without a certificate.
 const ANONYMOUS_BYTES_MAX: usize = 64 << 10;
-/// Requests without a certificate at the same time.
+/// Maximum number of concurrent requests without a certificate.
 const ANONYMOUS_MAX: usize = 256;
-/// In which raft term a request is passed on.
+/// Header with the Raft term in which a request was forwarded.
 const TERM: &str = "skep-term";
 /// Bytes to and from a container.
 const OPEN_TUNNEL: &str = "/skep.v1.Control/OpenTunnel";
-const OLD_LEADER: &str = "The swarm's leader runs an earlier release of skep, which does not know this: it has to wait \
-                           until every manager is upgraded.";
+const OLD_LEADER: &str = "The swarm's leader runs an earlier release of skep, which does not support this request. \
+                         Try again when every manager is upgraded.";
 
-/// The entrance. Clones share everything.
+/// The service that receives every request to a manager. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Gate {
     inner: Arc<Inner>,
@@ -112,7 +112,7 @@ impl Service<Request<Body>> for Gate {
     }
 }
 
-/// An answer. If it is a refusal, the span in which it was made says why.
+/// Records the message of an error response in the current span.
 pub(super) fn noted(response: Response<Body>) -> Response<Body> {
     let status = Status::from_header_map(response.headers());
     if let Some(refusal) = status.filter(|status| status.code() != Code::Ok) {
@@ -121,8 +121,8 @@ pub(super) fn noted(response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// In which a request is answered: what is called, and by whom. What this node is asked by its own users is traced; what
-/// nodes ask each other is too much for it.
+/// The span for a request, with its method and caller. Requests from local users are traced; requests between nodes are
+/// too numerous for that.
 pub(super) fn request_span(request: &Request<Body>) -> tracing::Span {
     let (method, peer) = (request.uri().path(), request.extensions().get::<Peer>());
     match peer.and_then(|peer| peer.addr) {
@@ -148,17 +148,17 @@ impl Inner {
             let request = Request::from_parts(parts, Body::new(Full::new(body)));
             self.route(request, &call).await.inspect(|answer| self.complain(answer, &call))
         };
-        // Another manager has found a place for it already.
+        // The forwarding manager has already counted it against its limit.
         let Some(addr) = call.stranger() else { return answer.await };
         let place = self.anonymous.take(addr);
-        // Cancel safe: whoever asks without a certificate asks again.
+        // Cancel safe: a client without a certificate retries.
         tokio::select! {
             answer = answer => answer,
             () = place.lost() => Err(too_many()),
         }
     }
 
-    /// Tells the log who sends what is no message: no node of the swarm's does.
+    /// Logs the sender of an undecodable message, which no node of the swarm would send.
     fn complain(&self, answer: &Response<Body>, call: &Call) {
         let status = Status::from_header_map(answer.headers()).filter(|status| status.code() == Code::Internal);
         if let Some(status) = status.filter(|_| !answer.headers().contains_key(KIND_METADATA)) {
@@ -168,7 +168,7 @@ impl Inner {
         }
     }
 
-    /// Has a request that was let in answered where it is to be.
+    /// Handles an authorized request locally or forwards it to the leader.
     async fn route(&self, mut request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
         if call.place == Place::Here {
             return run(self.here.clone(), request).await;
@@ -196,8 +196,8 @@ impl Inner {
         run(routes, request).await
     }
 
-    /// Delivers a request of one message. Until a leader has taken it up it may be sent again, so that an election goes
-    /// unnoticed.
+    /// Routes a unary request. It may be retried until a leader has accepted it, so that clients do not notice an
+    /// election.
     async fn deliver(&self, request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
         let (mut parts, body) = request.into_parts();
         let message = self.collect(body, REQUEST_BYTES_MAX).await?;
@@ -213,7 +213,7 @@ impl Inner {
             let body = Body::new(Full::new(message.clone()));
             let mut tried = None;
             let answer = match found {
-                // It was sent again since, when another led, and answered perhaps.
+                // It may since have been retried under another leader, and answered there.
                 Leader::Here(_) if self.is_of_another_term(&parts.headers) => {
                     return Err(no_leader().untouched().into());
                 }
@@ -231,11 +231,11 @@ impl Inner {
                     answer
                 }
             };
-            // Whoever passed a request on sends it again, not who got it.
+            // Only the manager that first received the request retries it.
             let again = !call.passed_on && self.clock.instant() < deadline;
             match answer {
                 Ok(response) if again && response.headers().contains_key(UNTOUCHED_METADATA) => {}
-                // As if the answer was lost: the next leader knows by the call's name what has become of it.
+                // Treated as a lost response: the next leader finds the outcome by the request ID.
                 Ok(response)
                     if again && is_undecided(response.headers()) && Undelivered::Unknown.may_be_sent_again(call) =>
                 {
@@ -248,7 +248,7 @@ impl Inner {
                     {
                         return Err(told(Error::new(ErrorKind::NoQuorum, words).untouched().into(), touched));
                     }
-                    // Who has led when this manager last heard of it does not know why it is still asked.
+                    // The last known leader cannot tell why this manager still sends it requests.
                     if response.headers().contains_key(UNTOUCHED_METADATA)
                         && let Some(words) = self.raft.closed_port(None)
                     {
@@ -268,13 +268,13 @@ impl Inner {
         }
     }
 
-    /// Whether a manager has passed a request on to who led in another term than this one. An earlier release does not say.
+    /// Whether the request was forwarded to the leader of a different term. Earlier releases do not send the term.
     fn is_of_another_term(&self, headers: &HeaderMap) -> bool {
         let term = headers.get(TERM).and_then(|term| term.to_str().ok()?.parse().ok());
         term.is_some_and(|term: u64| term != self.leadership.borrow().term)
     }
 
-    /// A whole request. Whoever sends it must get on with it: meanwhile it is held in memory.
+    /// Reads the whole request body, with a timeout because it is buffered in memory.
     async fn collect(&self, body: Body, limit: usize) -> Result<Bytes, Status> {
         let collected = self.clock.limit(self.timing.request(), Limited::new(body, limit).collect()).await;
         let collected = collected.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
@@ -291,7 +291,7 @@ impl Inner {
                 }
                 let now = leadership.borrow_and_update().clone();
                 match now.leader.filter(|_| !now.leading) {
-                    // Whoever passed the request on will learn it too, and ask there.
+                    // The forwarding manager will learn of the new leader too, and retry there.
                     Some(_) if only_here => return None,
                     Some(leader) => return Some(Leader::There(leader.addr, now.term)),
                     None if self.raft.hindrance().is_some() => return None,
@@ -310,20 +310,22 @@ impl Inner {
         found.ok().flatten().ok_or_else(|| self.why_no_leader(None).untouched().into())
     }
 
-    /// Nobody is advised to recover a swarm that only has a port closed, or one bad disk.
+    /// The error for a missing leader. It avoids advising swarm recovery when the cause is only a closed port or one
+    /// bad disk.
     fn why_no_leader(&self, tried: Option<&str>) -> Error {
         let words = self.raft.hindrance().or_else(|| self.raft.closed_port(tried));
         words.map_or_else(no_leader, |words| Error::new(ErrorKind::NoQuorum, words))
     }
 
-    /// The same for nodes. They ask again the moment that a leader dies, when it still counts as heard.
+    /// The same for nodes. They reconnect as soon as a leader dies, while it still counts as reachable.
     fn why_no_session(&self, tried: &str) -> Error {
         let words = self.raft.closed_or_gone(tried);
         words.map_or_else(|| self.why_no_leader(None), |words| Error::new(ErrorKind::NoQuorum, words))
     }
 
-    /// Returns at `deadline` or later, when nothing is answered by `channel`: a leader that answers may take its time. Where no
-    /// connection comes about, each request that waits for one would have an attempt of its own, one after the other.
+    /// Returns at `deadline` or later, once `channel` stops responding: a responsive leader may take its time. Without
+    /// this, requests waiting for an unreachable leader would each make their own connection attempt, one after
+    /// another.
     async fn stays_silent(&self, channel: Channel, deadline: Instant) {
         let limit = self.timing.sign_of_life();
         self.clock.sleep(deadline.saturating_duration_since(self.clock.instant() + limit)).await;
@@ -369,7 +371,7 @@ impl Inner {
     }
 }
 
-/// A refusal to whoever has sent a request that may have been carried out before.
+/// Removes the "nothing was changed" marker from an error if an earlier attempt may have been executed.
 fn told(mut status: Status, touched: bool) -> Status {
     if touched {
         status.metadata_mut().remove(UNTOUCHED_METADATA);
@@ -386,7 +388,7 @@ enum Undelivered {
 }
 
 impl Undelivered {
-    /// What has been carried out of the control API's calls is remembered under their names.
+    /// Control API calls are idempotent: their outcomes are stored by request ID.
     fn may_be_sent_again(&self, call: &Call) -> bool {
         matches!(self, Self::Never) || call.path.starts_with("/skep.v1.Control/")
     }
@@ -404,8 +406,8 @@ fn is_streamed(path: &str) -> bool {
     path.starts_with("/skep.v1.Dispatcher/") || path.starts_with("/skep.v1.LogBroker/") || path == OPEN_TUNNEL
 }
 
-/// Whether a user asks for a change with parts of a later release, which would be left out without a word. Who only looks, and
-/// what nodes ask for by themselves, does without such parts.
+/// Whether a mutating request has fields from a later release, which would be dropped silently. Read-only requests and
+/// requests that nodes make themselves are not checked.
 fn asks_for_more(path: &str, framed: &Bytes) -> bool {
     match path.strip_prefix("/skep.v1.Control/").unwrap_or_default() {
         "CreateBlob" => has_unknown::<api::CreateBlobRequest>(framed),
@@ -428,7 +430,7 @@ fn asks_for_more(path: &str, framed: &Bytes) -> bool {
     }
 }
 
-/// Whether a message is shorter when it is read and written again. What is none is refused by the call itself.
+/// Whether a message shrinks when decoded and re-encoded. An undecodable message is rejected by the handler itself.
 fn has_unknown<M: Message + Default>(framed: &Bytes) -> bool {
     let message = framed.slice(PREFIX_BYTES.min(framed.len())..);
     let length = message.len();
@@ -452,7 +454,7 @@ fn is_unconnected(error: &tonic::transport::Error) -> bool {
     causes.any(|(not_made, closed)| not_made || closed.is_some_and(hyper::Error::is_canceled))
 }
 
-/// Whether a manager answers so that does not know what was called. What it cannot do has a kind.
+/// Whether the responding manager does not know the method. A known but unsupported operation carries an error kind.
 fn is_unknown(answer: &HeaderMap) -> bool {
     let is_unimplemented = |status: Status| status.code() == Code::Unimplemented;
     !answer.contains_key(KIND_METADATA) && Status::from_header_map(answer).is_some_and(is_unimplemented)
@@ -475,7 +477,10 @@ fn no_leader() -> Error {
 }
 
 fn too_many() -> Status {
-    Status::resource_exhausted("too many nodes without a certificate ask at once; try again in a few seconds")
+    Status::resource_exhausted(
+        "too many concurrent requests from nodes without a certificate; try again in a few \
+                         seconds",
+    )
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The agent's unix socket: the node's own affairs, and the swarm's for those who sit at a manager.
+//! The gRPC server on the agent's Unix socket: local node operations (init, join, leave, unlock) and, on a manager, the
+//! swarm control API.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -44,12 +45,12 @@ const NO_SWARM: &str = "This node is not a swarm manager. Use \"skep swarm init\
 const NO_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
                           Please run this command on a manager node or promote the current node to a manager.";
 
-/// What answers under way get to go out when the agent ends.
+/// How long in-flight responses get to finish when the agent exits.
 const LAST_ANSWERS: Duration = Duration::from_millis(300);
 
 type Waiting<T> = oneshot::Sender<Result<T, Status>>;
 
-/// Where an answer goes; the one who asked may have hung up meanwhile.
+/// Sends the response to a command. The client may have disconnected meanwhile.
 #[derive(Clone)]
 pub(super) struct Answer<T> {
     waiting: Arc<Mutex<Option<Waiting<T>>>>,
@@ -79,7 +80,7 @@ impl<T> Answer<T> {
     }
 }
 
-/// Who waits for a node that is being started.
+/// The pending init or join request of a node that is starting.
 #[derive(Clone)]
 pub(super) enum Started {
     Init(Answer<InitResponse>),
@@ -107,7 +108,7 @@ impl From<Answer<JoinResponse>> for Started {
     }
 }
 
-/// What the node's owner is asked to do, one after the other.
+/// A command for the node's main loop, which runs them one at a time.
 pub(super) enum Command {
     Init { request: Box<InitRequest>, answer: Answer<InitResponse> },
     Join { request: JoinRequest, answer: Answer<JoinResponse> },
@@ -116,7 +117,7 @@ pub(super) enum Command {
 }
 
 impl Command {
-    /// In which it is carried out: the request's.
+    /// The request's span, in which the command runs.
     pub(super) fn span(&self) -> tracing::Span {
         match self {
             Self::Init { answer, .. } => answer.span.clone(),
@@ -127,13 +128,13 @@ impl Command {
     }
 }
 
-/// What this node is in a swarm.
+/// This node's swarm membership status.
 #[derive(Clone, Default)]
 pub(super) enum Standing {
     /// It is in none.
     #[default]
     Outside,
-    /// It is a manager whose keys nobody has opened since its agent was started.
+    /// It is an autolocked manager that has not been unlocked since its agent started.
     Locked,
     /// It is in one, and its files cannot be used: why.
     Damaged(String),
@@ -145,7 +146,7 @@ pub(super) enum Standing {
 #[derive(Clone)]
 pub(super) struct LocalService {
     commands: mpsc::Sender<Command>,
-    /// `None` while an agent that has just started takes up what the node was.
+    /// `None` while a newly started agent restores the node's state.
     standing: watch::Sender<Option<Standing>>,
 }
 
@@ -154,7 +155,7 @@ impl LocalService {
         Self { commands, standing: vitals.0 }
     }
 
-    /// The node has become something else.
+    /// Publishes a new membership status.
     pub(super) fn set_standing(&self, standing: Standing) {
         self.standing.send_replace(Some(standing));
     }
@@ -173,7 +174,7 @@ impl LocalService {
     }
 }
 
-/// The words with all their causes: they are what the user reads.
+/// Converts an error with its whole chain of causes, which is what the user reads.
 fn status(error: &NodeError) -> Status {
     Error::new(error.kind(), crate::error::chain(error)).into()
 }
@@ -253,7 +254,7 @@ pub(super) fn serve(
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(context("remove", &path)(error)),
         _ => {}
     }
-    // Nobody can connect between the two calls who could not afterwards: the directory is ours alone.
+    // The gap between the two calls is harmless: only the owner can enter the directory.
     let listener = UnixListener::bind(&path).map_err(context("listen on", &path))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(context("protect", &path))?;
     let entrance = Entrance { routes: Routes::new(LocalServer::new(service.clone())).prepare(), service };
@@ -337,7 +338,7 @@ impl Entrance {
             return for_the_user(answer.ok_or_else(hindered)?.map(Body::new));
         }
         if let Some(mut gate) = active.gate() {
-            // Who may open this socket is root on a manager.
+            // A client that can open this socket is root on a manager.
             let caller = Caller { role: NodeRole::Manager, addr: None, ..active.identity() };
             request.extensions_mut().insert(Peer { caller: Some(caller), ..Peer::default() });
             return match gate.call(request).await {

@@ -1,4 +1,5 @@
-//! Keeps a manager's keys sealed on disk as the swarm wants it (`--autolock`), whatever crash comes between.
+//! Reconciles the encryption of a manager's keys on disk with the swarm's `--autolock` setting. Every step is
+//! crash-safe.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::raft::RaftNode;
 use crate::store::{Store, View};
 use crate::timing::LOOKS_APART;
 
-/// Works until `stop`. Only a member acts: what one that still catches up knows may have changed long ago.
+/// Runs until `stop`. Only a voting member acts: the state of one that is still catching up may be long out of date.
 pub(super) async fn keep(
     raft: Arc<RaftNode>,
     parts: Parts,
@@ -34,7 +35,10 @@ pub(super) async fn keep(
         let followed = follow(&raft, &parts, &view, &mut settled).await;
         let failed = followed.is_err();
         if let Err(error) = followed {
-            tracing::error!(error = chain(&error), "this manager's keys are not kept as the swarm wants it yet");
+            tracing::error!(
+                error = chain(&error),
+                "cannot apply the swarm's autolock setting to this manager's keys yet"
+            );
         }
         drop(view);
         parts.surroundings.clock.sleep(LOOKS_APART).await;
@@ -48,12 +52,13 @@ pub(super) async fn keep(
     }
 }
 
-/// Does what is to be done by this view, and, until all is `settled`, what a crash has left undone.
+/// Applies the setting in `view` and, until `settled`, finishes work that a crash interrupted.
 async fn follow(raft: &Arc<RaftNode>, parts: &Parts, view: &View, settled: &mut bool) -> Result<(), NodeError> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
     let keys = parts.files.keys();
     let is_due = if keys.are_locked() && keys.lock_version() == 0 {
-        // The lock is of a log that is gone. It gives way to any, also to none: so not by a view from before this member.
+        // This lock stems from a discarded Raft log. Any setting replaces it, even "unlocked", so ignore views that
+        // predate this member.
         let own = view.nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.as_ref());
         own.is_some_and(|status| status.raft_id == raft.id())
     } else {
@@ -68,7 +73,7 @@ async fn follow(raft: &Arc<RaftNode>, parts: &Parts, view: &View, settled: &mut 
     let (writer, files) = (raft.clone(), parts.files.clone());
     let written = tokio::task::spawn_blocking(move || apply(&writer, &files, wanted)).await;
     written.map_err(|error| NodeError::refused(skep_common::ErrorKind::Internal, error.to_string()))??;
-    tracing::info!(locked = keys.are_locked(), version = keys.lock_version(), "sealed this manager's keys anew");
+    tracing::info!(locked = keys.are_locked(), version = keys.lock_version(), "re-encrypted this manager's keys");
     if keys.are_locked() && !was_locked {
         // The private key was in the clear, too.
         parts.fresh_certificate.notify_one();
@@ -85,7 +90,7 @@ fn apply(raft: &RaftNode, files: &Files, wanted: Option<Lock>) -> Result<(), Nod
     let disk = files.keys().disk();
     if disk.has_older() {
         raft.reseal()?;
-        // The cluster is the last of the first objects: who follows it has all of them in the log.
+        // The cluster object is the last bootstrap object: once it is visible, all of them are in the log.
         bootstrap::done(&files.bootstrap())?;
         files.keys().forget_older()?;
     }

@@ -1,5 +1,5 @@
-//! A manager: raft, the port, and, while it leads, all the brains. Winning the leadership starts them, losing it stops
-//! them. Nothing else.
+//! The manager role: runs Raft, the TCP listener and, while it is the leader, all reconcilers. They start when it wins
+//! the leadership and stop when it loses it, and at no other time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ use crate::timing::Timing;
 use crate::transport;
 use crate::transport::{Lane, Managers, Peers, Tls};
 
-/// What a manager is made of.
+/// A manager's dependencies and settings.
 #[derive(Clone)]
 pub(super) struct Parts {
     pub files: Files,
@@ -48,7 +48,7 @@ pub(super) struct Parts {
     pub tls: Arc<Tls>,
     pub peers: Arc<Peers>,
     pub managers: Arc<Managers>,
-    /// The way to certificate authorities that are not the swarm's own.
+    /// The client for external certificate authorities.
     pub outside: Outside,
     pub timing: Timing,
     pub surroundings: Surroundings,
@@ -78,7 +78,7 @@ pub(super) enum Membership {
     Joining(String),
     /// It votes.
     Member,
-    /// Its number was removed while it was away: it has to begin anew.
+    /// Its Raft ID was removed while it was down: it must rejoin as a new member.
     Removed,
 }
 
@@ -148,7 +148,7 @@ impl Manager {
         &self.raft
     }
 
-    /// The entrance to its services.
+    /// The service that receives its gRPC requests.
     pub(super) fn gate(&self) -> Gate {
         self.gate.clone()
     }
@@ -158,7 +158,7 @@ impl Manager {
         self.membership.subscribe()
     }
 
-    /// Why the others do not take its new address, as from a copy of a machine; "" for nothing.
+    /// Why the other managers reject its new address, for example on a cloned host. Empty if they do not.
     pub(super) fn address_trouble(&self) -> String {
         self.unannounced.borrow().clone()
     }
@@ -187,7 +187,7 @@ impl Manager {
     }
 }
 
-/// Asks to be added until this member votes. One that was a member first waits for the others to tell it so.
+/// Requests to join until this member is a voter. A former member first waits for the others to confirm its membership.
 async fn join_raft(
     raft: Arc<RaftNode>,
     parts: Parts,
@@ -239,9 +239,9 @@ async fn announce(raft: &Arc<RaftNode>, parts: &Parts, refusal: &watch::Sender<S
             ask_to_join(raft, parts).await.map_err(|status| transport::explain(&status))
         };
         match told {
-            Ok(()) => tracing::info!(addr, "the managers know this one's new address"),
+            Ok(()) => tracing::info!(addr, "announced this manager's new address"),
             Err(reason) => {
-                tracing::warn!(addr, reason, "the managers do not know this one's new address yet");
+                tracing::warn!(addr, reason, "cannot announce this manager's new address yet");
                 refusal.send_replace(format!("the managers do not know this one at {addr}: {reason}"));
                 parts.managers.failed();
             }
@@ -254,15 +254,18 @@ async fn announce(raft: &Arc<RaftNode>, parts: &Parts, refusal: &watch::Sender<S
     }
 }
 
-/// Has the leader know what keeps this manager from writing, and when nothing does any more.
+/// Reports to the leader why this manager cannot write, and when it can again.
 async fn tell_trouble(raft: &RaftNode, parts: &Parts, stop: &CancellationToken) {
     loop {
         let trouble = raft.trouble().unwrap_or_default();
         let noted = raft.view().nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.clone());
-        // A leader says it itself where it is asked: it may be unable to note it.
+        // A leader reports its own error when queried: it may be unable to store it.
         let is_news = noted.is_some_and(|noted| noted.trouble != trouble) && !raft.leadership().borrow().leading;
         if is_news && let Err(status) = ask_to_join(raft, parts).await {
-            tracing::debug!(reason = transport::explain(&status), "the leader does not know of this manager's trouble");
+            tracing::debug!(
+                reason = transport::explain(&status),
+                "cannot report this manager's storage error to the leader"
+            );
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
@@ -276,7 +279,7 @@ fn is_removed(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Aborted
 }
 
-/// Who leads was not removed: it has gone on alone, and the answer is from those whom it has left.
+/// A leader was not removed: it has formed a cluster of its own, and the rejection comes from the managers it left.
 fn has_to_begin_anew(refusal: &tonic::Status, leads: bool) -> bool {
     !leads && is_removed(refusal)
 }
@@ -314,14 +317,17 @@ async fn lead(
             }
             now.leading
         };
-        // Cancel safe: both arms only wait. Who is stopped leads until raft is.
+        // Cancel safe: both arms only wait. A stopped manager stays leader until Raft stops.
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             won = leadership.wait_for(has_won) => if won.is_err() { return },
         }
         if let Err(error) = prepare(&raft, &parts, &mut first).await {
-            tracing::warn!(error = crate::error::chain(&error), "won the leadership, but cannot use it yet");
+            tracing::warn!(
+                error = crate::error::chain(&error),
+                "won the leader election, but cannot act as leader yet"
+            );
             parts.surroundings.clock.sleep(parts.timing.scale(200)).await;
             continue;
         }
@@ -341,10 +347,10 @@ async fn lead(
     }
 }
 
-/// Makes sure that the view is whole, and that the swarm's first objects are in it.
+/// Ensures that the view is complete and contains the swarm's bootstrap objects.
 ///
-/// Whole means: what lies before an entry of this very term of office is applied. openraft lets a lone leader that was
-/// restarted go on without an election, and then holds a state for current that has nothing of the log yet.
+/// Complete means that everything before an entry of the current term is applied. openraft lets a restarted sole leader
+/// continue without an election, and then treats a state as current although none of the log is applied yet.
 async fn prepare(
     raft: &Arc<RaftNode>,
     parts: &Parts,
@@ -359,7 +365,7 @@ async fn prepare(
         if let Err(error) = bootstrap::done(&parts.files.bootstrap()) {
             tracing::warn!(
                 error = crate::error::chain(&error),
-                "the first objects are committed, but their file stays"
+                "the bootstrap objects are committed, but their file cannot be removed"
             );
         }
         *first = None;
@@ -381,7 +387,7 @@ fn with_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u6
     }
 }
 
-/// What nodes tell that speaks for them where a task is to be placed.
+/// Scheduling hints that nodes report: which have the image, and their load.
 fn hearsay(images: &Broker, dispatcher: &Dispatcher) -> Hearsay {
     let (images, dispatcher) = (images.clone(), dispatcher.clone());
     Arc::new(move |image| Merits { having: images.having(image), busy: dispatcher.loads() })
@@ -401,7 +407,7 @@ async fn fallen(raft: Arc<RaftNode>, parts: Parts, predecessor: Option<Member>) 
     parts.surroundings.clock.sleep(waited).await;
     // One that was demoted is not asked any more.
     let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
-    // What it has answered before this one led, as to a manager that had just been started, says nothing.
+    // Responses from before this manager became leader, such as while it was starting, prove nothing.
     let is_heard = raft.has_answered(predecessor.raft_id, waited) || raft.has_called(predecessor.raft_id, waited);
     (is_member && !is_heard).then(|| predecessor.node_id.into())
 }

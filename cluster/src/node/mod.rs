@@ -1,5 +1,5 @@
-//! The agent process of a machine: outside of any swarm until it is told to make or join one, then worker and, with
-//! the role, manager.
+//! The swarm agent process of a host. It is idle until asked to create or join a swarm, then runs as a worker and, if
+//! it has the role, as a manager.
 //!
 //! On disk, `ROOT/swarm/` is either wholly there or not at all: it is made and removed under another name.
 //! `ROOT/swarm.lock` is held by the one agent that a root may have.
@@ -65,14 +65,14 @@ pub struct NodeConfig {
     pub stays: bool,
     /// Time limits.
     pub timing: Timing,
-    /// Time and chance.
+    /// The clock and random number generator.
     pub surroundings: Surroundings,
-    /// By which others see how the node stands.
+    /// Exposes the node's health to other components.
     pub vitals: Vitals,
 }
 
 impl NodeConfig {
-    /// The way to certificate authorities that are not the swarm's own; they are shown this node's certificate, if it has one.
+    /// The client for external certificate authorities. It presents this node's certificate, if there is one.
     fn outside(&self, tls: Option<Arc<Tls>>) -> Outside {
         let clock = self.surroundings.clock.clone();
         Outside { tls, machine: self.executor.clone(), timing: self.timing, clock }
@@ -226,7 +226,7 @@ struct Node {
     inbox: mpsc::Receiver<Command>,
 }
 
-/// What became of a request that makes the node's state another one.
+/// The state change that results from a command.
 enum Next {
     Stay,
     Activate(Box<setup::Prepared>),
@@ -245,7 +245,7 @@ impl Node {
                 Standing::Outside
             }
         };
-        // Who waits for an answer when the agent ends hears that it does.
+        // Pending requests are told that the agent is stopping when it exits.
         let mut answering = JoinSet::new();
         let mut idle = self.config.surroundings.clock.sleep(self.config.timing.idle());
         loop {
@@ -286,7 +286,7 @@ impl Node {
         Ok(())
     }
 
-    /// Goes on as what the node was before. A manager whose keys are locked waits for the unlock key; its containers go on.
+    /// Restores the node's earlier role. A locked manager waits for the unlock key; its containers keep running.
     async fn take_up(&self) -> Result<Standing, NodeError> {
         match self.activate(None, None).await {
             Ok(active) => Ok(Standing::Member(active)),
@@ -295,7 +295,7 @@ impl Node {
                 self.service.set_standing(Standing::Locked);
                 Ok(Standing::Locked)
             }
-            // Only an agent can have it leave.
+            // Keep running: leaving the swarm needs an agent.
             Err(error @ NodeError::Damaged { .. }) => {
                 let reason = crate::error::chain(&error);
                 tracing::error!(error = reason, "this node takes no part in the swarm");

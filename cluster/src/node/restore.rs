@@ -1,6 +1,6 @@
-//! Making a swarm of a saved state: its services, networks and settings, its authority and join tokens. Its nodes come back
-//! by themselves where they still reach a manager at this node's address, and have to join again elsewhere. A machine with the
-//! name and the address of one of them is that node again.
+//! Restores a swarm from a backup: its services, networks, settings, certificate authority and join tokens. Its nodes
+//! reconnect by themselves if they still reach a manager at this node's address; otherwise they must join again. A host
+//! with the hostname and address of a saved node takes over that node's identity.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,7 +19,7 @@ use crate::transport::Caller;
 /// Makes the files of the first manager.
 ///
 /// # Errors
-/// If the saved state cannot be used, or one of the files not be made. Nothing is left of it.
+/// If the backup cannot be used or a file cannot be created. No partial state remains.
 pub(super) async fn restore(
     config: &NodeConfig,
     layout: &Layout,
@@ -68,7 +68,7 @@ pub(super) async fn restore(
     Ok(Ready { listener: Some(listener) })
 }
 
-/// The node that this machine was in the saved swarm: it has that one's labels, and the volumes that tasks keep to.
+/// This host's node in the backup. The host inherits its labels and the volumes that tasks are pinned to.
 fn former_self(view: &View, hostname: &str, address: IpAddr) -> Option<Node> {
     let is_here = |node: &Node| node.hostname() == hostname && node.status.addr.parse() == Ok(address);
     // Of a machine that has joined more than once, the last.

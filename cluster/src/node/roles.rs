@@ -1,6 +1,7 @@
-//! Makes a node's role what its spec desires. Runs on the leader.
+//! Reconciles each node's role with its desired role (promotion and demotion). Runs on the leader.
 //!
-//! Up: the role first; the node renews its certificate and asks to be added. Down: out of raft first, then the role.
+//! Promotion sets the role first; the node then renews its certificate and asks to join Raft. Demotion removes it from
+//! Raft first, then sets the role.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ pub(super) async fn run(raft: Arc<RaftNode>, timing: Timing, clock: Arc<dyn Cloc
         let mut failed = false;
         for node in nodes.iter().filter(|node| node.role != node.spec.desired_role) {
             if let Err(reason) = reconcile(&raft, node).await {
-                tracing::warn!(node = %node.id, reason, "the node's role is not changed yet");
+                tracing::warn!(node = %node.id, reason, "cannot change the node's role yet");
                 failed = true;
             }
             if stop.is_cancelled() {

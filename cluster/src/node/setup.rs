@@ -1,4 +1,5 @@
-//! Making a swarm and joining one: everything is prepared beside the final place, which one rename fills.
+//! Creates the node's state for `swarm init` and `swarm join`. The files are written to a staging directory, then
+//! renamed into place atomically.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -32,7 +33,7 @@ pub(super) struct Ready {
     pub listener: Option<TcpListener>,
 }
 
-/// The node can be started, and somebody waits to hear of it.
+/// A node that is ready to start, and the request that waits for it.
 pub(super) struct Prepared {
     pub listener: Option<TcpListener>,
     pub answer: Started,
@@ -49,7 +50,7 @@ pub(super) fn already_joined() -> NodeError {
 /// Makes the files of the first manager of a new swarm.
 ///
 /// # Errors
-/// What of the request cannot be, or which file cannot be made. Nothing is left of it.
+/// If the request is invalid or a file cannot be created. No partial state remains.
 pub(super) async fn init(config: &NodeConfig, layout: &Layout, request: InitRequest) -> Result<Ready, NodeError> {
     if let Some(from) = &request.restore {
         return super::restore::restore(config, layout, &request, from).await;
@@ -109,7 +110,7 @@ pub(super) async fn join(config: &NodeConfig, layout: &Layout, request: JoinRequ
     };
     let mut failure = None;
     for remote in &request.remote_addrs {
-        // With the certificate the swarm has a node: what could stop this one from becoming it is tried before.
+        // Issuing the certificate adds a node to the swarm, so do everything that can fail locally first.
         let addresses = complete(given.clone(), remote)?;
         let key = NodeKey::generate()?;
         match first_certificate(config, remote, &token, &key, application.clone()).await {
@@ -127,7 +128,7 @@ pub(super) async fn join(config: &NodeConfig, layout: &Layout, request: JoinRequ
                 prepare(layout, |dir| Files::create(dir, &root, &key, &issued.chain_pem, &state).map(drop))?;
                 return Ok(Ready { listener });
             }
-            // Another manager may answer, but none would think otherwise of the token.
+            // Another manager may be reachable, but none would judge the token differently.
             Err(error @ CaError::Unreachable { .. }) => failure = Some(error),
             Err(error) => return Err(error.into()),
         }
@@ -167,7 +168,7 @@ fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeErr
     Ok(addresses)
 }
 
-/// What follows from what the user has said; "" for nothing.
+/// Parses the addresses that the user gave and derives the missing ones. An empty string means unset.
 ///
 /// # Errors
 /// If one of them is no address, or cannot be used for what it is meant for.
@@ -217,7 +218,7 @@ pub(super) async fn bind(listen: &str) -> Result<TcpListener, NodeError> {
 /// Makes the node's directory with what `write` puts there.
 ///
 /// # Errors
-/// What keeps `write` from it, or the directory from its place. Nothing is left of it.
+/// If `write` or the rename fails. No partial state remains.
 pub(super) fn prepare(layout: &Layout, write: impl FnOnce(PathBuf) -> Result<(), NodeError>) -> Result<(), NodeError> {
     let dir = layout.preparing();
     remove_dir(&dir)?;

@@ -1,4 +1,4 @@
-//! A manager by itself, without port, worker and agent: several of them live in one thread when they are simulated.
+//! A manager for simulations, without TCP listener, worker or agent. Several of them run in one thread.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ pub(crate) fn found(
     Ok(())
 }
 
-/// A running one. Clones are the same.
+/// A running simulated manager. Clones refer to the same one.
 #[derive(Clone)]
 pub(crate) struct Lone(Arc<Manager>);
 
@@ -115,7 +115,7 @@ impl Lone {
         *self.0.membership().borrow() == Membership::Removed
     }
 
-    /// What it answers to whoever has shown this certificate.
+    /// Handles a request as if the client had presented the certificate of `caller`.
     pub(crate) async fn answer(&self, mut request: Request<Body>, caller: Caller) -> Response<Body> {
         let addr = caller.addr;
         request.extensions_mut().insert(Peer { caller: Some(caller), addr, ..Peer::default() });

@@ -1,4 +1,4 @@
-//! The files of a node that is in a swarm: `state.json` and `certificates/`, and where the others are.
+//! The persistent state of a swarm member: `state.json`, `certificates/`, and the paths of its other files.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,13 +35,14 @@ pub(super) struct State {
     pub data_path_addr: String,
     /// HOST:PORT and node id of the managers known last.
     pub managers: Vec<Manager>,
-    /// Which of these addresses the machine itself has had: one that it has lost is looked for anew.
+    /// Which of these addresses were assigned to the host itself. If it loses one of those, a replacement is detected.
     #[serde(default)]
     pub own: Own,
-    /// Addresses from which the machine has sent while it had these, the latest first: none of them replaces one that is lost.
+    /// Other source addresses that the host used while it had these, latest first. None of them replaces a lost
+    /// address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub beside: Vec<std::net::IpAddr>,
-    /// HOST:PORT at which a worker has joined, and which no manager advertises: of a load balancer, say.
+    /// The HOST:PORT addresses through which a worker joined and that no manager advertises, such as a load balancer's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub detours: Vec<String>,
     /// Others have known it as a manager at another address, and some may still.
@@ -49,7 +50,7 @@ pub(super) struct State {
     pub has_moved: bool,
 }
 
-/// Earlier releases did not say: until the machine is seen with it, an address counts as given by the user.
+/// Earlier releases did not store this: an address counts as user-supplied until it is found on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Own {
     pub advertise: bool,
@@ -171,8 +172,8 @@ impl Files {
         self.dir.join("bootstrap")
     }
 
-    /// Replaces the raft files by the first transaction of a new log, which `save` writes. Whenever the agent is killed,
-    /// [`Files::settle`] leaves either the ones or the other.
+    /// Replaces the Raft files with the first transaction of a new log, which `save` writes. After a crash at any
+    /// point, [`Files::settle`] leaves either the old files or the new one.
     ///
     /// # Errors
     /// If a file cannot be written or renamed.
@@ -210,7 +211,7 @@ impl Files {
         self.dir.join("raft.old")
     }
 
-    /// [`Files::bootstrap`] before it counts.
+    /// The path of [`Files::bootstrap`] before it takes effect.
     fn unsettled(&self) -> PathBuf {
         self.dir.join("bootstrap.new")
     }
@@ -241,7 +242,7 @@ impl Files {
         write_private(&path, &text)
     }
 
-    /// A renewed certificate. Key and chain are one file, so that a crash cannot leave those of two.
+    /// Saves a renewed certificate. Key and chain share one file, so that a crash cannot leave a mismatched pair.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -252,7 +253,7 @@ impl Files {
         self.write_certificate(both)
     }
 
-    /// Writes the certificate as it is to be now: its key is sealed where the manager's keys are.
+    /// Rewrites the certificate file, encrypted if the manager's keys are locked.
     ///
     /// # Errors
     /// If the file cannot be read or written.
@@ -319,7 +320,7 @@ impl Files {
         let node = self.node_pem()?;
         Credentials::from_pem(&self.root_pem()?, &node, &node, clock).map_err(|error| NodeError::Damaged {
             path: self.certificate("node.pem"),
-            reason: format!("{} (or root-ca.crt beside it is)", crate::error::chain(&error)),
+            reason: format!("{} (or root-ca.crt in the same directory is damaged)", crate::error::chain(&error)),
         })
     }
 

@@ -1,4 +1,4 @@
-//! Tasks for whose reservations their nodes have become too small.
+//! Finds tasks to evict because their node no longer has the resources that they reserve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,18 +6,17 @@ use std::sync::Arc;
 use crate::model::{Free, NodeId, ServiceId, Task, TaskId};
 use crate::store::View;
 
-/// Them, by node.
+/// The tasks over capacity, by node.
 #[derive(Debug, Default)]
 pub(crate) struct OverCapacity(BTreeMap<NodeId, BTreeMap<TaskId, ServiceId>>);
 
 impl OverCapacity {
-    /// Whether its node has not what it reserves.
+    /// Whether the task's node lacks the resources that it reserves.
     pub(super) fn contains(&self, task: &Task) -> bool {
         self.0.get(&task.node_id).is_some_and(|tasks| tasks.contains_key(&task.id))
     }
 
-    /// Looks at these nodes again (`None`: at all), and names the services of tasks that have become too many, or are no
-    /// longer.
+    /// Rechecks these nodes (`None`: all), and returns the services whose tasks went over capacity or fit again.
     pub(super) fn follow(&mut self, view: &View, nodes: Option<&BTreeSet<NodeId>>) -> BTreeSet<ServiceId> {
         let Some(nodes) = nodes else {
             let tasks = view.nodes().keys().map(|node| (node.clone(), of_node(view, node)));

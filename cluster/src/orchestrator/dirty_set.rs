@@ -1,5 +1,5 @@
-//! Which services have to be looked at: those of which something has changed since, those at which something was to be done
-//! last time, and those whose time has come. Of the others nothing new can be said.
+//! The dirty set of services to reconcile: those that changed, those that needed action last time, and those whose
+//! timer expired. Reconciling any other service would change nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use crate::model::{Mode, NodeAvailability, NodeId, Service, ServiceId};
 use crate::reconciler::Decision;
 use crate::store::{ServiceGroup, View};
 
-/// When each service is to be looked at again.
+/// Tracks when each service must be reconciled again.
 #[derive(Debug, Default)]
 pub(super) struct Attention {
-    /// Where something was decided: whether it was committed, the next look shows.
+    /// Services with proposed changes. The next pass shows whether they were committed.
     open: BTreeSet<ServiceId>,
     /// When it is time, nanoseconds since the epoch.
     due_ns: BTreeMap<ServiceId, i64>,
@@ -19,7 +19,7 @@ pub(super) struct Attention {
 }
 
 impl Attention {
-    /// The services to look at now, of which those in `changed` are not what they were (`None`: none is).
+    /// The services to reconcile now, including those in `changed` (`None`: all services).
     pub(super) fn due(
         &mut self,
         view: &View,
@@ -40,7 +40,7 @@ impl Attention {
         due
     }
 
-    /// This was found at a service that was due.
+    /// Records the result of reconciling a service.
     pub(super) fn looked(&mut self, id: ServiceId, found: &Decision) {
         if let Some(at) = found.wake_at {
             self.by_time.insert((at, id.clone()));
@@ -57,8 +57,8 @@ impl Attention {
     }
 }
 
-/// The services for which it matters that these nodes are not what they were: those that have tasks there, those that want
-/// one on every node or have volumes there, and those that leave a drained node as soon as there is another for them.
+/// The services that changes to these nodes affect: those with tasks or volumes there, global services, and those
+/// waiting for somewhere to move off a drained node.
 pub(super) fn touched_by_nodes(view: &View, altered: &BTreeSet<NodeId>) -> BTreeSet<ServiceId> {
     if altered.is_empty() {
         return BTreeSet::new();
@@ -74,7 +74,7 @@ pub(super) fn touched_by_nodes(view: &View, altered: &BTreeSet<NodeId>) -> BTree
     services
 }
 
-/// The services that are started after one of these. What is gone has no name any more: it may be anybody's.
+/// The services that depend on one of these. A removed service's name is unknown, so it matches every dependency.
 pub(super) fn that_come_after(view: &View, services: &BTreeSet<ServiceId>) -> BTreeSet<ServiceId> {
     let is_named =
         |name: &str| services.iter().any(|id| view.services().get(id).is_none_or(|service| service.name() == name));

@@ -1,8 +1,8 @@
-//! Drained nodes: what runs there is replaced elsewhere first, and stopped then.
+//! Node drain: tasks on a drained node are started elsewhere first, then stopped.
 //!
-//! **Invariant:** a drained node never takes more of a service's tasks at a time than the service allows, whatever became
-//! of the others. What finds no room elsewhere, or could not be there twice, counts as taken. What may be nowhere else
-//! stops with its node, unless none may be missing.
+//! **Invariant:** a drain never makes more of a service's tasks unavailable at once than the service allows, whatever
+//! happened to the others. A task that finds no capacity elsewhere, or must not run twice, counts as unavailable. A
+//! task that is allowed on no other node is stopped, unless none may be unavailable.
 
 use super::restart::{must_move, replacement, wants_restart};
 use super::slots::Slot;
@@ -36,7 +36,7 @@ pub(super) fn is_leaving(context: &Context<'_>, task: &Task) -> bool {
         service().is_none_or(|service| service.volume_node(task.slot).is_none()) && is_admitted_elsewhere(context, task)
     };
     let may_not_be_missing = || service().is_some_and(|service| max_unavailable(service) == 0);
-    // What a job does it does once.
+    // Job tasks run only once, so they are not moved.
     let goes_on = task.job_iteration.is_none() && task.is_up() && is_there() && wants_restart(task);
     goes_on && (may_not_be_missing() || may_be_elsewhere())
 }
@@ -56,14 +56,14 @@ pub(super) fn must_stop(context: &Context<'_>, task: &Task) -> bool {
     must_move(context, task).is_some() && !is_leaving(context, task)
 }
 
-/// What drained nodes may still take of a service in this round.
+/// How many more of a service's tasks a drain may disrupt in this pass.
 #[derive(Debug)]
 pub(super) struct Budget {
     /// Slots that may begin to move.
     moves: usize,
     /// Running tasks that may be stopped before another one runs.
     stops: usize,
-    /// There are such when nothing else is missing.
+    /// Whether any stop is allowed when no task is unavailable.
     allows_stops: bool,
 }
 
@@ -91,7 +91,7 @@ impl Budget {
     }
 }
 
-/// Has a task of a drained node made elsewhere; it runs on until the other one does.
+/// Creates a replacement for a task on a drained node. The old task keeps running until the new one runs.
 pub(super) fn leave(
     context: &Context<'_>,
     service: &Service,
@@ -106,13 +106,13 @@ pub(super) fn leave(
         }
         return vec![shut_down(task, context.now_ns), create(replacement(context, service, slot, task, ids))];
     }
-    // What was tried last instead of it has failed, perhaps.
+    // The last attempt to replace it may have failed.
     let tried =
         slot.tasks.iter().copied().filter(|other| other.age() > task.age()).max_by(|a, b| a.age().cmp(&b.age()));
     let is_old = |task: &Task| context.view.is_dirty(service, task);
     let before = tried
         .filter(|tried| matches!(tried.state(), TaskState::Failed | TaskState::Rejected))
-        // What an update that waits has tried in vain is not what leaves this node.
+        // A failed task of a held-back update is not a replacement for the one on this node.
         .filter(|tried| !service.holds_back() || is_old(tried) == is_old(task))
         .unwrap_or(task);
     if !wants_restart(before) {
@@ -128,8 +128,8 @@ pub(super) fn leave(
     vec![create(next)]
 }
 
-/// Has the tasks that cannot leave say so, if their `successor` waits for addresses: on a node that is new to a network it takes
-/// two, and a task that stops gives up one.
+/// Sets the reason on tasks that cannot move because their `successor` waits for addresses: it needs two on a node that
+/// is new to the network, and a stopped task frees only one.
 pub(super) fn tell_cramped(context: &Context<'_>, successor: &Task, older: &[&Task]) -> Option<Vec<StoreAction>> {
     let waits = successor.state() == TaskState::New && !successor.status.err.is_empty();
     let concerned = older.iter().filter(|task| (waits || task.waits_out == CRAMPED) && is_leaving(context, task));
@@ -137,7 +137,7 @@ pub(super) fn tell_cramped(context: &Context<'_>, successor: &Task, older: &[&Ta
     (!unit.is_empty()).then_some(unit)
 }
 
-/// Has a task that runs say why it is still where it is, or nothing.
+/// Sets or clears the reason why a running task is still on its node.
 pub(super) fn says(task: &Task, reason: &str) -> Vec<StoreAction> {
     let differs = task.waits_out != reason;
     differs.then(|| update(Task { waits_out: reason.to_owned(), ..task.clone() })).into_iter().collect()

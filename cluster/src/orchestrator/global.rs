@@ -36,7 +36,7 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
     plan
 }
 
-/// Whether the service's constraints let a task be in this place, as far as that says where it is.
+/// Whether the service's constraints allow a task in this slot. A numbered slot names no node and always passes.
 pub(super) fn admits(context: &Context<'_>, service: &Service, place: &Place) -> bool {
     let Place::Node(id) = place else { return true };
     let rules = constraints::accepted(&service.spec.task.placement.constraints);

@@ -1,8 +1,9 @@
-//! Jobs: tasks that run to their end once, so many in all and so many at a time, or one on every node.
+//! Replicated and global jobs: tasks that run to completion once, either a total number with a concurrency limit or one
+//! on every node.
 //!
-//! Each start of a job is an iteration with tasks of its own; those of an earlier one stop (or go on, where the runs of a
-//! schedule may overlap) and become history. A place is filled by the first task that ends well. One that fails is made
-//! again as the restart policy says; where that says no, the place stays empty, and the job incomplete.
+//! Each run of a job is an iteration with its own tasks. Tasks of earlier iterations stop (or continue, if scheduled
+//! runs may overlap) and become history. A slot is complete when one of its tasks succeeds. A failed task is retried
+//! according to the restart policy; without a retry, the slot stays empty and the job incomplete.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use super::{Context, Plan, global, replicated, schedule, shut_down, slots};
 use crate::api::StoreAction;
 use crate::model::{Mode, Node, Place, Service, Task, TaskState, constraints};
 
-/// Keeps the places that are being worked at, and begins others while the job lets them.
+/// Keeps the slots in progress, and starts more up to the concurrency limit.
 pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let rules = constraints::accepted(&service.spec.task.placement.constraints);
     let meets = |node: &Node| rules.iter().all(|rule| rule.matches(node));
@@ -33,7 +34,7 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
         if slot.tasks.iter().any(|task| task.job_iteration != Some(iteration)) {
             former(context, service, slot, &mut plan);
         } else if slot.tasks.iter().any(|task| task.has_completed()) {
-            // A node that was given up may have done it after all: a second try is for nothing.
+            // A node that was considered down may have completed it after all, so the retry is unnecessary.
             plan.stop.extend(stop(context, slot.active().filter(|task| !task.has_completed())));
             begun.insert(slot.place);
         } else if !has_place {
@@ -50,7 +51,7 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
     plan.create = match service.spec.mode {
         Mode::ReplicatedJob(job) => {
             let completions = service.job_status.map_or(0, |status| status.completions);
-            // The runs of a schedule begin whole.
+            // A scheduled run starts all its tasks at once.
             let at_once = if service.spec.schedule.is_some() { completions } else { job.max_concurrent };
             let places = (1..=completions).map(Place::Slot).filter(free);
             places.take(usize::try_from(at_once).unwrap_or(usize::MAX).saturating_sub(at_work)).collect()
@@ -63,7 +64,7 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
     plan
 }
 
-/// A place of an earlier iteration: it is cleared, or where it may go on beside the present one, brought to its end.
+/// Plans a slot of an earlier iteration: stops it, or lets it finish if runs may overlap.
 fn former<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &mut Plan<'a>) {
     let is_scheduled = service.spec.schedule.is_some();
     // Runs that are tried again for ever would pile up: the present one is their next try.
@@ -98,7 +99,7 @@ pub(super) fn taken(context: &Context<'_>, service: &Service) -> BTreeSet<Place>
     tasks.filter(|task| slots::may_still_run(context.view, task)).map(|task| task.place()).collect()
 }
 
-/// Units that stop what is still wanted.
+/// The changes that shut down those of `tasks` that are still desired.
 fn stop<'a>(context: &Context<'_>, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<Vec<StoreAction>> {
     let wanted = tasks.into_iter().filter(|task| task.is_wanted());
     wanted.map(|task| vec![shut_down(task, context.now_ns)]).collect()

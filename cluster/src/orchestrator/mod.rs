@@ -1,4 +1,4 @@
-//! Services become tasks: how many, which replace which, and when.
+//! The orchestrator reconciles services into tasks: how many there are, which replace which, and when.
 //!
 //! One service at a time: [`schedule`] starts a job that is due, [`slots`] groups the tasks, [`replicated`], [`global`] or
 //! [`jobs`] says which slots there should be, [`restart`] looks after tasks that ended or have to move, [`drain`] after
@@ -38,7 +38,7 @@ use crate::store::{Reader, View, update as store_update};
 use crate::timing::Timing;
 use capacity::OverCapacity;
 
-/// The brain that keeps every service's tasks as its specification asks.
+/// The reconciler that keeps every service's tasks in line with its specification.
 #[derive(Debug, Default)]
 pub(crate) struct Orchestrator {
     timing: Timing,
@@ -49,7 +49,7 @@ pub(crate) struct Orchestrator {
 }
 
 impl Orchestrator {
-    /// Of a manager that leads since then, nanoseconds since the epoch by its own clock; nodes and managers keep to `timing`.
+    /// For a manager that has been leader since `leads_since_ns`, in nanoseconds since the epoch by its own clock.
     pub(crate) fn new(timing: Timing, leads_since_ns: i64) -> Self {
         Self { timing, leads_since_ns, ..Self::default() }
     }
@@ -62,7 +62,7 @@ impl Brain for Orchestrator {
 
     fn clock_was_set(&mut self, now_ns: i64) {
         self.leads_since_ns = now_ns;
-        // Who waits for whom changes with it, at any service.
+        // A clock change can affect the wait conditions of any service.
         self.reader = Reader::default();
     }
 
@@ -108,7 +108,7 @@ pub(crate) struct Context<'a> {
     pub now_ns: i64,
     /// Since when this manager leads, and its clock was not set; nanoseconds since the epoch.
     pub leads_since_ns: i64,
-    /// What nodes and managers keep to.
+    /// The swarm's timeouts and intervals.
     pub timing: Timing,
     /// Tasks for whose reservations their nodes have become too small.
     pub over_capacity: &'a OverCapacity,
@@ -192,7 +192,7 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
     }
 }
 
-/// Hands on to the tasks of a slot what they take over from the service while they run; whether there was anything.
+/// Applies to a slot's tasks the service settings that change without a restart. Returns whether any changed.
 fn renew(context: &Context<'_>, service: &Service, slot: &slots::Slot<'_>, decision: &mut Decision) -> bool {
     let renewed = slot.active().filter_map(|task| renewed(service, task, context.view.node_of(task)));
     let unit: Vec<_> = renewed.map(store_update).collect();
@@ -203,7 +203,7 @@ fn renew(context: &Context<'_>, service: &Service, slot: &slots::Slot<'_>, decis
     any
 }
 
-/// Corrects the moments of tasks by which somebody waits, where they lie ahead of the clock; whether there were any.
+/// Clamps task timestamps that delays are measured from, if they are in the future. Returns whether any were.
 fn bring_back(context: &Context<'_>, service: &Service, slots: &[slots::Slot<'_>], decision: &mut Decision) -> bool {
     let is_updated = service.phase().is_active();
     let tasks = slots.iter().flat_map(|slot| &slot.tasks);
@@ -219,7 +219,7 @@ fn bring_back(context: &Context<'_>, service: &Service, slots: &[slots::Slot<'_>
 pub(crate) struct Plan<'a> {
     /// Slots that stay.
     pub kept: Vec<slots::Slot<'a>>,
-    /// Places to be filled anew.
+    /// Slots that need a new task.
     pub create: Vec<Place>,
     /// Units that end the tasks of slots that go.
     pub stop: Vec<Vec<StoreAction>>,

@@ -1,8 +1,8 @@
-//! The order in which services start: what a service makes anew waits until the services are there that come before it.
+//! Service start order: the new tasks of a service wait until the services that it depends on are ready.
 //!
-//! **Only what is new waits.** A task that takes the place of one which was let go is started as ever, so that what has been
-//! up comes back without the others. And nothing that runs is stopped for this: an update leaves it alone while the task
-//! that is to follow would have to wait.
+//! **Only new tasks wait.** The replacement of a task that was already released starts as usual, so a service that has
+//! been up recovers without its dependencies. No running task is stopped for this: an update leaves it alone while its
+//! replacement would have to wait.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use crate::model::{
 /// How every reason begins.
 const WAITS: &str = "waits for service";
 
-/// What a service waits for, found out when somebody asks.
+/// The unmet dependency of a service, computed lazily.
 #[derive(Debug)]
 pub(super) struct Order<'a> {
     context: &'a Context<'a>,
@@ -47,8 +47,8 @@ impl<'a> Order<'a> {
         }
     }
 
-    /// Leaves out of the places that an update has chosen those in which a task runs that would be stopped first. Returns
-    /// the service if its update has another thing to say.
+    /// Removes from the slots chosen for an update those whose running task would be stopped first. Returns the service
+    /// if its update message changes.
     pub(super) fn hold_back(&self, chosen: &mut BTreeSet<Place>, slots: &[Slot<'_>]) -> Option<Service> {
         let before = chosen.len();
         if before > 0 && self.reason().is_some() {
@@ -72,7 +72,7 @@ impl<'a> Order<'a> {
     }
 }
 
-/// What is missing of a service that comes before another, in words.
+/// Describes why a dependency is not met, if it is not.
 fn missing(context: &Context<'_>, dependent: &Service, before: &Dependency) -> Option<String> {
     let name = &before.service;
     let Some(service) = context.service_named(name) else {
@@ -98,7 +98,7 @@ fn is_updated_with(service: &Service, dependent: &Service) -> bool {
     is_unfinished && dependent.update_state() == UpdateState::Updating && service.spec_version < dependent.spec_version
 }
 
-/// Whether each place that the service wants now has a task that is as it has to be.
+/// Whether every desired slot of the service has a task that meets `condition`.
 fn is_there(context: &Context<'_>, service: &Service, condition: DependencyCondition, only_new: bool) -> bool {
     let iteration = service.job_iteration();
     if service.spec.mode.is_job() && iteration.is_none() {

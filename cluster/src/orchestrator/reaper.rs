@@ -1,5 +1,5 @@
-//! Removes what is over: history beyond the limit, tasks and services that were asked to go, networks without users,
-//! what belonged to nodes that were removed or have been down for a day, and nodes that never came.
+//! Garbage collection of cluster objects: task history beyond the limit, tasks and services marked for removal, unused
+//! networks, objects of nodes that were removed or have been down for a day, and nodes that never connected.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +16,11 @@ use crate::store::{NodeGroup, Reader, View, remove, update};
 /// After so long without its node, a task is given up.
 pub(crate) const ORPHAN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
 
-/// A node that has not come so long after it was let in will not: its `join` was interrupted. Should it come yet, it is told
-/// that it was removed, and joins again.
+/// A node that has not connected this long after it was admitted had its `join` interrupted. If it connects later, it
+/// is told that it was removed, and joins again.
 const UNSEEN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
 
-/// The brain that cleans up.
+/// The reconciler that removes finished and unused objects.
 #[derive(Debug, Default)]
 pub(crate) struct Reaper {
     reader: Reader,
@@ -54,7 +54,8 @@ impl Brain for Reaper {
                 decision.change(remove(ObjectKind::Node, node.id.as_str()));
             }
         }
-        // Whoever counts from when a node was given up would first wait for the clock that has written it down.
+        // Clamp a down-since time in the future: timeouts measured from it would otherwise wait for the clock to catch
+        // up.
         for node in view.nodes_in(&NodeGroup::Unavailable).filter(|it| it.is_down() && it.status.since_ns > now_ns) {
             let mut node = Node::clone(node);
             node.status.since_ns = now_ns;
@@ -74,7 +75,7 @@ impl Brain for Reaper {
     }
 }
 
-/// What is over of a service, which may be gone itself.
+/// Decides what to remove of a service, which may itself be gone already.
 fn of_one(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
     let mut decision = Decision::default();
     let mut done = BTreeSet::new();
@@ -120,7 +121,7 @@ fn is_removable(task: &Task) -> bool {
     task.desired_state == TaskState::Remove && (task.state() < TaskState::Assigned || task.state() > TaskState::Running)
 }
 
-/// The task as orphaned, if its node will not tell its end any more.
+/// The task marked as orphaned, if its node will never report its end.
 fn orphaned(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -> Option<Task> {
     if task.node_id.is_empty() || task.state() > TaskState::Running {
         return None;
@@ -159,7 +160,7 @@ fn history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Ve
     let limit = if service.phase().is_active() { limit.max(2) } else { limit };
     for slot in slots {
         let head = slot.head().map(|t| t.id.as_str());
-        // By it is judged when another is made, also where an older one runs on.
+        // The newest task decides when the next is created, even if an older one still runs.
         let newest = slot.tasks.iter().max_by(|a, b| a.age().cmp(&b.age())).map(|t| t.id.as_str());
         // The allocator sees by it that the slot has a claim to an address.
         let is_waiting = slot.tasks.iter().any(|t| t.is_wanted() && t.state() == TaskState::New);
@@ -173,7 +174,7 @@ fn history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Ve
             .filter(|t| t.desired_state > TaskState::Running && ![head, newest, claim].contains(&Some(t.id.as_str())))
             .filter(|t| t.state() > TaskState::Running || t.state() < TaskState::Assigned)
             .filter(|t| remembered_until_ns(view, t).is_none_or(|until_ns| until_ns <= now_ns))
-            // What a job has done it must not do again.
+            // Keep a job's completed tasks, or it would run them again.
             .filter(|t| !t.has_completed() || t.job_iteration != service.job_iteration())
             .collect();
         dead.sort_by(|a, b| a.age().cmp(&b.age()));
@@ -183,7 +184,7 @@ fn history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Ve
     surplus
 }
 
-/// What is over of the runs before the last ones, of which so many are kept.
+/// The finished tasks of scheduled runs older than the last `kept`.
 fn former_runs<'a>(view: &'a View, service: &Service, kept: usize) -> Vec<&'a Task> {
     let tasks = || view.tasks_of_service(&service.id).map(AsRef::as_ref);
     let former = tasks().filter_map(|task: &Task| task.job_iteration);
@@ -193,7 +194,7 @@ fn former_runs<'a>(view: &'a View, service: &Service, kept: usize) -> Vec<&'a Ta
     tasks().filter(|task| task.job_iteration.is_some_and(|run| old.contains(&run))).filter(is_over).collect()
 }
 
-/// With a limit of restarts, all of them can be looked at.
+/// With a restart limit, the history is long enough to show every attempt.
 fn slot_limit(slot: &Slot<'_>, limit: usize) -> usize {
     match slot.head().map_or(0, |task| task.spec.restart_policy().max_attempts) {
         0 => limit,

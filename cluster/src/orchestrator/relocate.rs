@@ -1,5 +1,5 @@
-//! Moving a task that runs: its place gets another on the node where it should be, and it is stopped once that one runs.
-//! Who should be where is the scheduler's business.
+//! Moves a running task to another node: creates a replacement there, and stops the old task once that runs. The
+//! scheduler chooses the node.
 
 use super::task::{create, new};
 use super::update::deadline_ns;

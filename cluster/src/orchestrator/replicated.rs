@@ -1,4 +1,4 @@
-//! Replicated services: so many slots, numbered from 1; numbers may be sparse after scaling down.
+//! Scales replicated services: one slot per replica, numbered from 1. Numbers may be sparse after scaling down.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, 
         let mut order = removal_order(context.view, service, &kept);
         let is_old = |task: &Task| context.view.is_dirty(service, task);
         let is_proven = |&index: &usize| kept[index].is_running() && kept[index].head().is_some_and(is_old);
-        // What an update that waits has made is never all that is left.
+        // While an update is held back, keep at least one running task of the old specification.
         if service.holds_back()
             && let Some(proven) = order.iter().rposition(is_proven)
         {

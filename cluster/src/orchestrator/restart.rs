@@ -1,8 +1,9 @@
-//! What happens within one slot: tasks that ended are replaced as the restart policy says, tasks whose node is lost,
-//! drained or unfit are made elsewhere, waiting tasks are let go, and an update replaces what it chose.
+//! Reconciles one slot: restarts ended tasks according to the restart policy, reschedules tasks whose node is lost,
+//! drained or unsuitable, releases waiting tasks, and replaces the tasks that an update chose.
 //!
-//! **Invariant:** a task that replaces another is READY until the other has stopped, unless the update's order is
-//! start-first, its node is drained, or nobody can know (node down, or no answer for [`super::slots::STOP_WAIT_NS`]).
+//! **Invariant:** a replacement task stays READY until the old one has stopped, unless the update order is start-first,
+//! the old task's node is drained, or its state is unknown (node down, or no report for
+//! [`super::slots::STOP_WAIT_NS`]).
 
 use std::sync::Arc;
 
@@ -82,7 +83,7 @@ pub(crate) fn must_move(context: &Context<'_>, task: &Task) -> Option<&'static s
     context.over_capacity.contains(task).then_some("its node no longer has the reserved resources")
 }
 
-/// What was found out about a slot for its service as a whole.
+/// Results of the service-level planning that concern one slot.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Given<'a> {
     /// The update has chosen it.
@@ -91,11 +92,11 @@ pub(super) struct Given<'a> {
     pub stopping_ns: Option<i64>,
     /// For what its new tasks wait.
     pub order: &'a Order<'a>,
-    /// Who has to be gone first where there may never be two.
+    /// An earlier task that must end first, for a `--single` service.
     pub occupant: Option<&'a Occupant>,
 }
 
-/// The changes of one slot that stays.
+/// Computes the changes for a slot that is kept.
 pub(super) fn step(
     context: &Context<'_>,
     service: &Service,
@@ -150,7 +151,7 @@ pub(super) fn step(
         return unit;
     }
     if newest.state() == TaskState::Ready && newest.spec.single && !older.is_empty() && given.order.reason().is_none() {
-        // Both were there when their user wanted one.
+        // Both tasks already existed when the service was made `--single`.
         return stop(older);
     }
     if newest.desired_state == TaskState::Ready {
@@ -186,16 +187,17 @@ fn restarted(
     unit
 }
 
-/// What was up returns without the services before it, also as the task that was to follow it.
+/// A slot that has been up restarts without waiting for its dependencies, even through an already created replacement.
 fn was_up(tasks: &[&Task]) -> bool {
     tasks.iter().any(|t| t.desired_state == TaskState::Running)
 }
 
-/// Whether a task has ended or has to leave, and its `successor` is what a paused update could not start: it needs one like itself.
+/// Whether a task has ended or must move, and its `successor` is one that a paused update failed to start. It then
+/// needs a replacement with its own specification.
 fn is_unrelieved(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
     let is_old = |task| context.view.is_dirty(service, task);
     let goes = || task.state() > TaskState::Running || must_move(context, task).is_some();
-    // One like itself may be up to date, too, by the node that it has got.
+    // A replacement with the old specification can also count as up to date, depending on its node.
     let is_updates = || successor.spec_version != task.spec_version && !is_old(successor);
     service.phase() == Phase::Paused && is_old(task) && is_updates() && goes() && wants_restart(task)
 }
@@ -206,8 +208,8 @@ fn may_stay(context: &Context<'_>, service: &Service, task: &Task, successor: &T
     is_as_good && task.is_up() && !task.is_leaving() && must_move(context, task).is_none()
 }
 
-/// The last task of a slot that has ended for good takes over what is new, too. Another one follows if the restart policy wants that
-/// now, or if it may have failed for want of what it has now.
+/// Applies in-place changes to the last task of a slot that has ended for good. Creates a new task if the restart
+/// policy now asks for one, or if the old one may have failed for lack of resources that it now has.
 fn revived(context: &Context<'_>, service: &Service, slot: &Slot<'_>, ids: IdSource<'_>) -> Vec<StoreAction> {
     let Some(last) = slot.head().filter(|_| !service.spec.mode.is_job()) else { return Vec::new() };
     let now = renewed(service, last, context.view.node_of(last));
@@ -218,8 +220,8 @@ fn revived(context: &Context<'_>, service: &Service, slot: &Slot<'_>, ids: IdSou
     std::iter::once(update(now)).chain(next).collect()
 }
 
-/// Whether the update in progress starts a slot's new task while the old one runs. Where both want the same port of their
-/// node, or the same place on it, the old one has to go first.
+/// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port or
+/// the same `max_replicas_per_node` place, the old one must stop first.
 pub(super) fn starts_first(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
     let wanted: Vec<_> = service.spec.endpoint.host_ports().collect();
@@ -228,7 +230,7 @@ pub(super) fn starts_first(context: &Context<'_>, service: &Service, slot: &Slot
     order == UpdateOrder::StartFirst && slot.is_running() && may_overlap && !has_only_its_place(context, service, slot)
 }
 
-/// Whether the nodes may have no more tasks of the service than it wants, and the slot's task has one of those places.
+/// Whether `max_replicas_per_node` leaves no spare capacity, and the slot's task uses part of it.
 fn has_only_its_place(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let placement = &service.spec.task.placement;
     let (Mode::Replicated(replicas), each @ 1..) = (service.spec.mode, placement.max_replicas_per_node) else {
@@ -289,13 +291,13 @@ pub(super) fn replacement(
     } else if !slot.tasks.iter().any(|t| may_still_run(context.view, t)) {
         task.desired_state = TaskState::Running;
     }
-    // One that was never let go is followed by another that waits.
+    // The replacement of a task that was never released waits too.
     task.waits_for.clone_from(&old.waits_for);
     if !task.waits_for.is_empty() || task.spec.single {
         task.desired_state = TaskState::Ready;
     }
     if policy.max_attempts > 0 && is_the_same_again {
-        // A leader whose clock is ahead wrote them down, perhaps.
+        // They may have been recorded by a leader whose clock is ahead.
         task.restarts_ns = counted_restarts(old).into_iter().map(|at| at.min(context.now_ns)).collect();
         if takes_an_attempt(old) {
             task.restarts_ns.push(context.now_ns);
@@ -304,8 +306,8 @@ pub(super) fn replacement(
     task
 }
 
-/// Lets a waiting task run once its time has come, its predecessors have stopped, or had the time to, and the services are
-/// there that come before its own.
+/// Releases a waiting task once its delay is over, its predecessors have stopped or timed out, and its service's
+/// dependencies are met.
 fn release(
     context: &Context<'_>,
     task: &Task,

@@ -1,5 +1,5 @@
-//! Jobs that the clock starts. The time of the next run is committed with the start of the last, so that a new leader
-//! neither leaves a run out nor starts it again; what nobody could start in time is written down as missed.
+//! Scheduled (cron) jobs. The time of the next run is committed together with the start of the last, so a new leader
+//! neither skips nor repeats a run. A run that could not start in time is recorded as missed.
 
 use skep_common::duration::SECOND_NS;
 
@@ -10,7 +10,7 @@ use crate::model::{Overlap, Place, Service, Task, TaskState};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
-/// A run is begun so much late at most, as after the loss of a leader; later it is missed.
+/// The most that a run may start late, for example after a leader failure. Beyond that it is missed.
 const LATE_MAX_NS: i64 = 300 * SECOND_NS;
 /// The clocks of two managers that are further apart are not both right.
 const CLOCK_ERROR_MAX_NS: i64 = 3600 * SECOND_NS;
@@ -31,7 +31,7 @@ pub(crate) fn start_due(context: &Context<'_>, service: &Service, ids: IdSource<
     let calendar = match Calendar::new(schedule) {
         Ok(calendar) => calendar,
         Err(error) => {
-            tracing::error!(service = service.name(), %error, "cannot tell when the next run is due");
+            tracing::error!(service = service.name(), %error, "cannot compute the time of the next run");
             decision.wake(now_ns + RETRY_NS);
             return false;
         }
@@ -87,7 +87,7 @@ impl Due {
     }
 }
 
-/// The trace of a run that never was: a task that is over.
+/// Records a missed run as a task that has already ended.
 fn missed_run(context: &Context<'_>, service: &Service, due_ns: i64, reason: &str, ids: IdSource<'_>) -> StoreAction {
     let mut trace = task::new(context, service, &Place::Slot(1), false, ids);
     trace.job_iteration = None;

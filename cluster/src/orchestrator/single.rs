@@ -1,7 +1,9 @@
-//! Tasks of which there is never more than one in a place (`--single`), also where the managers have lost their node: it
-//! stops them by itself when no leader answers it, and nobody is started in their place before that is surely over.
+//! At-most-one tasks (`--single`), enforced by self-fencing. Even during a partition, a slot never has two running
+//! tasks: a node stops such tasks itself when no leader answers it, and no replacement starts before that has certainly
+//! happened.
 //!
-//! **Only the present leader's clock counts, and only since it leads and was not set:** another one's may have been ahead.
+//! **Only the current leader's clock counts, and only since it became leader or was last set:** another manager's may
+//! have been ahead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use super::Context;
 use crate::model::{Place, Service, Task, TaskState};
 use crate::store::View;
 
-/// What has become of a task on a node that was removed is remembered for so long: longer than any node goes on alone.
+/// How long the record of a task on a removed node is retained: longer than any node runs it without a leader.
 const REMEMBERED_NS: i64 = 3600 * SECOND_NS;
 
 /// A former task of a place that may still run.
@@ -20,7 +22,7 @@ const REMEMBERED_NS: i64 = 3600 * SECOND_NS;
 pub(super) struct Occupant {
     /// After that it surely does not, nanoseconds since the epoch; [`i64::MAX`]: its node will say.
     pub until_ns: i64,
-    /// Why somebody else waits, in words; "" where its node answers.
+    /// Why the next task waits; empty if the node is reachable.
     pub reason: String,
 }
 
@@ -33,7 +35,7 @@ pub(super) fn occupied(context: &Context<'_>, service: &Service) -> BTreeMap<Pla
     for task in context.view.tasks_of_service(&service.id).chain(of_namesakes(context.view, service)) {
         if let Some(mut occupant) = occupant(context, task) {
             if task.service_id != service.id {
-                // Its end is no news to this service.
+                // The end of another service's task does not trigger reconciliation of this one, so poll.
                 occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
             }
             let last = places.entry(task.place()).or_insert_with(|| occupant.clone());
@@ -43,7 +45,7 @@ pub(super) fn occupied(context: &Context<'_>, service: &Service) -> BTreeMap<Pla
     places
 }
 
-/// What is left of removed services of the same name, as far as it was to be the only one, too.
+/// The remaining `--single` tasks of removed services with the same name.
 fn of_namesakes<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
     let removed = view.services_of_tasks().filter(|id| view.services().get(*id).is_none_or(|it| it.pending_delete));
     let tasks = removed.flat_map(|id| view.tasks_of_service(id));
@@ -76,7 +78,7 @@ fn occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
     (until_ns > context.now_ns).then_some(Occupant { until_ns, reason })
 }
 
-/// Until when a task that is over has to be known still, because its node may not have heard of it: nanoseconds since the
+/// Until when an ended task must be retained because its node may not know that it ended, in nanoseconds since the
 /// epoch.
 pub(super) fn remembered_until_ns(view: &View, task: &Task) -> Option<i64> {
     let has_service = || view.services().get(&task.service_id).is_some_and(|service| !service.pending_delete);

@@ -9,7 +9,8 @@ use crate::store::View;
 
 /// How long a replacement waits for the old task to stop, at least.
 pub(crate) const STOP_WAIT_NS: i64 = 60 * SECOND_NS;
-/// What a stop may take beyond the task's own times: the wait until no node leads clients to it, and that for its end by force.
+/// Time that a stop may take beyond the task's own timeouts: for all load balancers to drop it, and for the forced
+/// kill.
 const STOP_MARGIN_NS: i64 = 35 * SECOND_NS;
 
 /// The tasks, living and dead, of one slot.
@@ -75,7 +76,7 @@ pub(crate) fn of_service<'a>(view: &'a View, service: &Service) -> Vec<Slot<'a>>
         .collect()
 }
 
-/// Whether its container may be alive as far as anybody can know: it is on a node that answers, and has not ended.
+/// Whether its container may be running, as far as the managers know: it is on a reachable node and has not ended.
 pub(crate) fn may_still_run(view: &View, task: &Task) -> bool {
     task.is_on_its_node() && view.nodes().get(&task.node_id).is_some_and(|node| !node.is_down())
 }

@@ -1,4 +1,4 @@
-//! Making tasks from a service's specification.
+//! Creates tasks from a service's specification.
 
 use super::Context;
 use crate::api::StoreAction;
@@ -8,8 +8,8 @@ use crate::model::{
 use crate::reconciler::IdSource;
 use crate::store::create as store_create;
 
-/// A new task of the service's present specification. With `waits`, it is only prepared until somebody lets it run, as is
-/// one that may never run beside another.
+/// A new task with the service's current specification. With `waits`, or if it is `--single`, it stays READY until the
+/// orchestrator releases it.
 pub(crate) fn new(context: &Context<'_>, service: &Service, place: &Place, waits: bool, ids: IdSource<'_>) -> Task {
     let id = TaskId::from(ids());
     let spec = &service.spec;
@@ -41,7 +41,7 @@ pub(crate) fn create(task: Task) -> StoreAction {
     store_create(task)
 }
 
-/// As it is allocated; the allocator gives what is missing.
+/// The service's endpoint with the ports allocated so far. The allocator fills in the rest.
 fn endpoint(service: &Service) -> Endpoint {
     let EndpointSpec { mode, ports, .. } = service.spec.endpoint.clone();
     let given = service.allocated_ports();

@@ -30,13 +30,15 @@ pub(crate) fn plan(
     let dirty = |slot: &Slot<'_>| slot.head().is_some_and(|task| context.view.is_dirty(service, task));
     match service.phase() {
         Phase::Paused if service.update_state() == UpdateState::Canary => {
-            // Slots come and go while it waits, the canary's among them: whoever decides has to know what is tried.
+            // Slots, including canaries, come and go while it waits. Keep the count current for the user who decides on
+            // promotion.
             let updated = slots().filter(|slot| slot.head().is_some() && !dirty(slot)).count();
             (BTreeSet::new(), awaiting_promotion(service, updated, slots().count()))
         }
         Phase::Paused => (BTreeSet::new(), None),
         Phase::Idle if slots().any(dirty) => {
-            // Where it is still said how the last one has ended, a node that was paused has its turn in that.
+            // If the last update's final status is still there, a node that was paused catches up as part of that
+            // update.
             let goes_back = service.update_state() == UpdateState::RollbackCompleted;
             let status = UpdateStatus {
                 state: if goes_back { UpdateState::RollbackStarted } else { UpdateState::Updating },
@@ -79,7 +81,8 @@ fn completed_in_place(context: &Context<'_>, service: &Service) -> Option<Servic
     (is_in_place && is_applied).then(|| Service { update_status: Some(status), ..service.clone() })
 }
 
-/// Whether the next task of a slot could be on one node only, which takes none: it has its turn when that does again.
+/// Whether the slot's next task can run on only one node, which accepts no tasks. The slot is updated when the node
+/// accepts them again.
 pub(super) fn is_passed_over(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let Some(node) = service.only_node(&slot.place).and_then(|id| context.view.nodes().get(id)) else { return false };
     if matches!(slot.place, Place::Node(_)) || slot.is_running() {
@@ -95,15 +98,15 @@ struct Progress<'a> {
     slot: &'a Slot<'a>,
     dirty: bool,
     attempted: bool,
-    /// It is up to date by a task that is newer than the way back, also if that was made before the update was taken up again.
+    /// Its task is up to date and newer than the rollback specification, even if created before the update was resumed.
     is_canary: bool,
-    /// What an update made before it was taken up again keeps failing.
+    /// A task that the update created before it was resumed keeps failing.
     is_doubted: bool,
     /// First attempt that ended too soon.
     failure: Option<&'a Task>,
-    /// It occupies a place of the parallelism; until when, if known.
+    /// It counts against the update's parallelism; until when, if known.
     busy: Option<Option<i64>>,
-    /// When the slot is beyond doubt; `None` while it is not even running.
+    /// When the slot's monitoring period ends; `None` while its task is not running yet.
     settled_at: Option<i64>,
 }
 
@@ -118,7 +121,7 @@ impl<'a> Progress<'a> {
         let since_version = service.update_since_version();
         let monitor = config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS);
         let watch = if config.delay_ns > monitor { config.delay_ns.saturating_add(SECOND_NS) } else { monitor };
-        // An update that is taken up goes on with the attempt that it has made before, while that is still on its way.
+        // A resumed update continues with its earlier attempt while that is still starting.
         let goes_on = !dirty && service.update_state() == UpdateState::Updating;
         let pending = slot.head().filter(|head| goes_on && head.stands_still_since_ns().is_some());
         let is_attempt = |t: &&Task| t.spec_version >= since_version || pending.is_some_and(|head| head.id == t.id);
@@ -127,7 +130,7 @@ impl<'a> Progress<'a> {
         let is_late = |t: &Task| updates && deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
         let failure = attempts.iter().copied().find(|t| failed_early(t, monitor) || is_late(t));
         let last = attempts.last().copied();
-        // Of one that was given up with its node, nobody tells the end.
+        // A task that was abandoned with its node never reports its end.
         let ended = |t: &Task| t.state() > TaskState::Running || !t.is_wanted();
         let (busy_until, settled_at) = match (failure, last) {
             (Some(failed), _) => {
@@ -142,7 +145,7 @@ impl<'a> Progress<'a> {
             (None, Some(task)) => (deadline_ns(task, config), None),
         };
         let is_busy = updates && busy_until.is_none_or(|until| until > context.now_ns);
-        // A paused update that is taken up costs no other task while what it has made before keeps failing.
+        // A resumed update replaces no more tasks while its earlier attempts keep failing.
         let heeds_failures =
             service.update_state() == UpdateState::Updating && config.failure_action != UpdateFailureAction::Continue;
         let head = slot.head().filter(|_| heeds_failures && !dirty && failure.is_none());
@@ -222,7 +225,7 @@ fn after_failure(
         "" => because,
         error => format!("{because}: {}", error.replace("; ", ", ")),
     };
-    // A node that was paused has its turn after other changes, and to take those back would not help.
+    // A paused node catches up after later changes, and rolling those back would not help.
     let has_way_back = service.previous_spec.as_ref().is_some_and(|previous| replaces(previous, &service.spec));
     match config.failure_action {
         UpdateFailureAction::Continue => return None,
@@ -256,8 +259,8 @@ fn after_failure(
     Some(service)
 }
 
-/// A service that is taken back does without the ports and virtual addresses that others have got meanwhile: none of its tasks could
-/// start else. Returns what is to be said of that.
+/// Drops from a rolled-back service the ports and virtual IPs that have since been assigned elsewhere; otherwise none
+/// of its tasks could start. Returns text for the status message.
 fn give_up_what_is_gone(view: &View, service: &mut Service) -> String {
     let Service { id, spec, .. } = service;
     let others = || view.services().values().filter(|other| other.id != *id);
@@ -276,7 +279,7 @@ fn give_up_what_is_gone(view: &View, service: &mut Service) -> String {
     said
 }
 
-/// Who has an address of a network, in words, unless it is the virtual one of the service `own`.
+/// Describes the object that holds an address of a network, ignoring the virtual IP of the service `own`.
 fn holder(view: &View, own: &str, network: &NetworkId, address: &str) -> Option<String> {
     let is_it = |on: &NetworkId, other: &str| on == network && other.split('/').next() == address.split('/').next();
     let mut others = view.services().values().filter(|other| other.id.as_str() != own);
@@ -305,7 +308,7 @@ fn advance(
     decision: &mut Decision,
 ) -> (BTreeSet<Place>, Option<Service>) {
     let mut places = match usize::try_from(config.parallelism) {
-        // All at once would be all that still work.
+        // Unlimited parallelism would replace all the tasks that still work.
         Ok(0) if progress.iter().any(|p| p.is_doubted) => 0,
         Ok(0) | Err(_) => usize::MAX,
         Ok(places) => places,
@@ -346,7 +349,7 @@ fn advance(
     (chosen, None)
 }
 
-/// Whether the service's new tasks ask of a node what this one does.
+/// Whether the service's new tasks have the same node requirements as this one.
 fn needs_the_same_room(service: &Service, task: &Task) -> bool {
     let wanted = &service.spec.task;
     task.spec.placement == wanted.placement
@@ -401,7 +404,7 @@ fn finish(
         (UpdateState::Completed, "update completed")
     };
     let before = service.update_status.clone().unwrap_or_default();
-    // What it has had to do without.
+    // What the rollback had to drop.
     let without = before.message.find("; ").filter(|_| rollback).and_then(|at| before.message.get(at..));
     let cause = before.message.strip_prefix(ROLLED_BACK).filter(|_| rollback).and_then(|rest| rest.split("; ").next());
     let cause = cause.map(|cause| format!(", {cause}")).unwrap_or_default();

@@ -1,6 +1,5 @@
-//! Tasks that keep to their volumes. A named volume is on the node where its task ran: which one that is, is written down in
-//! the service for each slot, where neither a limit of the history nor scaling down to nothing takes it away.
-//! The scheduler sends a slot's next task there.
+//! Volume affinity: pins tasks to the nodes that hold their named volumes. The service records that node for each slot,
+//! so neither the history limit nor scaling to zero loses it. The scheduler places the slot's next task there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +9,7 @@ use super::slots::Slot;
 use super::{Context, Plan};
 use crate::model::{Phase, Place, Service, Task};
 
-/// The service with the nodes of its volumes, if what it says of them is not what is so. A node that was removed has none.
+/// The service with corrected volume nodes, if the recorded ones are out of date. A removed node has no volumes.
 pub(super) fn settled(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
     let known = &service.volume_nodes;
     if !service.spec.volume_affinity {
@@ -60,8 +59,8 @@ fn writers<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Task> {
     slot.tasks.iter().rev().copied().filter(|task| task.has_started() && task.spec.has_volumes())
 }
 
-/// Where the volumes are if the change is taken back that has let the tasks go. Once that is through, those count that a task has
-/// written to since.
+/// The volume nodes to keep in case the change that turned affinity off is rolled back. Once that update is complete,
+/// volumes that a task has written since take precedence.
 fn for_the_way_back(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<u64, String> {
     if !service.previous_spec.as_ref().is_some_and(|previous| previous.volume_affinity) {
         return BTreeMap::new();

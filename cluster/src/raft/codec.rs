@@ -1,4 +1,4 @@
-//! How openraft's types become bytes, in the log and on the wire.
+//! Serialization of openraft's types, for the log and the network.
 //!
 //! As MessagePack, in which a transaction stays what it is. The first release knows JSON only, with transactions in base64:
 //! that is written for as long as a manager of that release may have to read it.
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// How something is written. Either is read.
+/// The encoding to write. Both are always readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     Json,
@@ -38,7 +38,7 @@ impl Form {
 /// # Errors
 /// If it was not, or is something else.
 pub(super) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> {
-    // A struct or a variant of an enum: JSON begins with a character, MessagePack with a byte that is none.
+    // For a struct or enum variant, JSON starts with an ASCII byte and MessagePack does not.
     match bytes.first() {
         Some(first) if !first.is_ascii() => rmp_serde::from_slice(bytes).map_err(io::Error::other),
         _ => Ok(serde_json::from_slice(bytes)?),
@@ -54,7 +54,7 @@ impl Agreed {
         self.0.store(level, Ordering::Relaxed);
     }
 
-    /// How the log is written: one may go back to an earlier release until all have the new one.
+    /// The encoding for the log. It allows a downgrade until all managers are upgraded.
     pub(super) fn form(&self) -> Form {
         Form::of_level(self.0.load(Ordering::Relaxed))
     }

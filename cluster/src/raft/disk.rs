@@ -1,5 +1,5 @@
-//! The file of the raft log: sealed [`record`]s one behind the other, and then zeros, in which the next ones find room
-//! when the disk is full. A file beside it says how long it has been on the disk, as a crash may have cut short only what lies beyond.
+//! The Raft write-ahead log file: encrypted [`record`]s followed by preallocated zeros, so that appends still succeed
+//! on a full disk. A second file stores its synced length, since a crash can only have truncated what lies beyond that.
 //!
 //! Called by the log only, under its lock and outside of the async threads.
 
@@ -15,7 +15,7 @@ use super::record::{self, Record};
 use super::{DiskKey, RaftError};
 
 pub(super) const HEADER: &[u8; 8] = b"SKEPLOG1";
-/// So much room stays for what raft writes itself, whatever else is written: votes, and a new leader's first entry.
+/// Space reserved for Raft's own writes: votes, and a new leader's first entry.
 const KEPT: u64 = 256 << 10;
 /// Room is made in steps of so many bytes.
 const STEP: u64 = 1 << 20;
@@ -89,22 +89,22 @@ pub(super) fn load(files: &dyn FileSystem, path: &Path, key: &DiskKey) -> Result
     Ok(Some(content))
 }
 
-/// Where it is said how long the file at `path` is at least.
+/// The path of the file that stores the minimum length of the file at `path`.
 pub(super) fn length_path(path: &Path) -> PathBuf {
     path.with_extension("length")
 }
 
-/// What is said there, in bytes; 0 if nothing is.
+/// The stored minimum length in bytes; 0 if there is none.
 fn least_length(files: &dyn FileSystem, path: &Path) -> u64 {
     let text = files.read(&length_path(path)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Takes that back, before the file gets shorter. This needs no room on the disk.
+/// Removes the stored length before the file shrinks. This needs no disk space.
 fn forget_length(files: &dyn FileSystem, path: &Path) -> Result<(), io::Error> {
     match files.remove(&length_path(path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        // Who has removed it before may not have come further.
+        // An earlier removal may not have been synced.
         _ => files.sync_directory(path.parent().unwrap_or(Path::new("/"))).map_err(|error| error.source),
     }
 }
@@ -119,7 +119,7 @@ pub(super) struct Disk {
     file: Box<dyn OpenFile>,
     /// Up to here there are records, and behind them zeros.
     length: u64,
-    /// Of the file.
+    /// Length of the file, including the zeros.
     filled: u64,
     /// The same, as it was last written down beside the file.
     noted: u64,
@@ -127,13 +127,13 @@ pub(super) struct Disk {
     number: u64,
     /// Records appended since a copy of the file was begun.
     missed: Option<Vec<Record>>,
-    /// Of the largest entry for which there was no room, and is none yet.
+    /// Size of the largest entry that did not fit and still does not.
     lacking: Option<u64>,
     /// Behind the records there may be something else than zeros, in memory or on the disk.
     soiled: bool,
     /// A power cut may still bring back the file that had this name before.
     unnamed: bool,
-    /// Nobody writes any more.
+    /// No further writes are allowed.
     closed: bool,
 }
 
@@ -173,7 +173,8 @@ impl Disk {
         }
         // Of a copy that was being made when the agent was killed.
         let _ = files.remove(&copy_path(path));
-        // What a failed sync has left on the disk is not to be seen: the zeros that were to replace it are.
+        // A failed sync may have left data on disk that reads do not show, because they return the zeros meant to
+        // replace it.
         Ok((Self { length, filled, number, soiled: true, ..Self::of(files, path, key, agreed, file) }, memory))
     }
 
@@ -244,7 +245,7 @@ impl Disk {
         }
         if self.noted < self.filled {
             self.noted = self.filled;
-            // The length of before is true still.
+            // On failure, the previously stored length is still a valid minimum.
             let _ = self.files.replace(&length_path(&self.path), self.filled.to_string().as_bytes());
         }
         Ok(())
@@ -259,8 +260,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Completes what could not be before: a record that is acknowledged must not lie among remains, nor in a file that a
-    /// power cut takes away.
+    /// Finishes repairs that failed earlier: an acknowledged record must not be written among leftover data, or to a
+    /// file that a power cut could lose.
     ///
     /// # Errors
     /// If it still cannot be.
@@ -279,7 +280,7 @@ impl Disk {
     /// Whatever reached the disk is not acknowledged: it must not be taken for a record, nor for what damage has left of one
     /// when the next is torn. The room stays, if it can.
     fn erase_tail(&mut self) -> Result<(), io::Error> {
-        // In place: on a full disk somebody else would take what is given back.
+        // Overwrite in place: on a full disk, another process would take any space that is freed.
         let zeros = |at: &u64| &ZEROS[..usize::try_from(self.filled - at).unwrap_or(usize::MAX).min(ZEROS.len())];
         let erased = self.file.set_length(self.filled).and_then(|()| {
             let mut parts = (self.length..self.filled).step_by(ZEROS.len());
@@ -345,7 +346,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Whether most of it is of entries that are gone, when those that are not have so many bytes.
+    /// Whether most of the file is purged entries, given that the live ones take `needed` bytes.
     pub(super) fn is_mostly_gone(&self, needed: u64) -> bool {
         self.length > 4 * needed + STEP
     }
@@ -353,7 +354,7 @@ impl Disk {
     /// A copy is being made, of what is here now. One at a time.
     ///
     /// # Errors
-    /// If nobody may write any more.
+    /// If the log is closed.
     pub(super) fn begin_copy(&mut self) -> Result<(), RaftError> {
         self.check_open().map_err(context("copy", &self.path))?;
         self.missed = Some(Vec::new());
@@ -364,7 +365,7 @@ impl Disk {
         if self.closed { Err(io::Error::other("the raft log is closed")) } else { Ok(()) }
     }
 
-    /// The file is somebody else's from here on.
+    /// Rejects all further writes, so that another instance can open the file.
     pub(super) fn close(&mut self) {
         self.closed = true;
     }

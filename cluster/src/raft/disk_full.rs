@@ -1,7 +1,7 @@
-//! What is done while the disk is full: what raft has to write waits for room, and the manager says so meanwhile.
+//! Disk-full handling: Raft's writes are retried until there is space, and the manager reports the condition meanwhile.
 //!
-//! For openraft an error of its files is the end; a full disk is not. What users and brains want written is refused
-//! before it comes to waiting (see [`super::log::Log::make_room`]), so that the state can be read all the time.
+//! openraft treats any storage error as fatal, but a full disk is recoverable. Writes by users and reconcilers are
+//! rejected before they would block (see [`super::log::Log::make_room`]), so the state stays readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,7 +17,7 @@ use crate::env::Clock;
 /// How often it is tried again.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// Who waits for room, for one member. Clones share it.
+/// Tracks which of a member's files lack disk space. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct Room {
     files: Arc<dyn FileSystem>,
@@ -32,7 +32,7 @@ pub(super) struct Room {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
-    /// Somebody waits for it.
+    /// A write is waiting for space.
     Now,
     /// What is written next would lack it.
     Next,
@@ -110,7 +110,7 @@ impl Room {
         }
     }
 
-    /// In words, where something has no room.
+    /// The error message, if a file lacks space.
     pub(super) fn trouble(&self) -> Option<String> {
         let lacking = self.lacking.lock().unwrap_or_else(PoisonError::into_inner);
         lacking.first().map(|(path, _)| words(path))
@@ -123,12 +123,12 @@ impl Room {
         self.trouble().or_else(|| Some(format!("the disk of {} does not answer", path.display())))
     }
 
-    /// Returns when nobody waits any longer.
+    /// Completes when waiting for space has been cancelled.
     pub(super) fn closed(&self) -> impl Future<Output = ()> + use<> {
         self.closing.clone().cancelled_owned()
     }
 
-    /// Nobody waits any longer.
+    /// Cancels all waits for space.
     pub(super) fn close(&self) {
         self.closing.cancel();
     }
@@ -139,13 +139,13 @@ impl Room {
         self.close();
     }
 
-    /// Why nobody waits any longer.
+    /// Why waiting was cancelled.
     pub(super) fn why_closed(&self) -> &str {
         self.failure.get().map_or("this manager stops", String::as_str)
     }
 }
 
-/// What a user reads.
+/// The disk-full message for users.
 pub(super) fn words(path: &Path) -> String {
     format!("no space left on device at {}", path.display())
 }

@@ -1,4 +1,4 @@
-//! A log on a disk that fails, is full and loses power.
+//! Tests of the Raft log under I/O errors, a full disk and power loss.
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId};
 use tokio_util::sync::CancellationToken;

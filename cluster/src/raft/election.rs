@@ -1,10 +1,10 @@
-//! Who stands for election, and when. openraft's own election timer is off: it knows nothing but silence, and would have to
-//! be long for busy machines and short for dead leaders.
+//! The Raft election timer, with pre-vote. openraft's own timer is off: it only detects silence, so it would have to be
+//! long for busy hosts and short for dead leaders.
 //!
-//! A member stands only after it has asked the others ("pre-vote": Ongaro, Consensus: Bridging Theory and Practice, 9.6):
-//! a majority must hear of no leader either, and have nothing newer in its log. So a busy machine begins no election, and
-//! a member that was cut off deposes nobody when it is back. **A leader whose port refuses is dead**, and is followed as
-//! soon as its lease is over; one that is only silent is given [`Timing::leader_silence`].
+//! A member becomes a candidate only after a pre-vote (Ongaro, Consensus: Bridging Theory and Practice, 9.6): a
+//! majority must also have lost the leader, and have nothing newer in its log. So a busy host starts no election, and a
+//! member that returns from a partition does not depose the leader. **A leader whose port refuses connections is
+//! dead**, and is replaced as soon as its lease expires; one that is only silent is given [`Timing::leader_silence`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -66,7 +66,7 @@ impl Contact {
     }
 }
 
-/// What a member asks before it stands.
+/// The pre-vote request that a member sends before it starts an election.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct PreVote {
     /// The newest entry in its log.
@@ -88,7 +88,7 @@ pub(super) struct Elections {
 }
 
 impl Elections {
-    /// Whether this member would vote for who asks: it hears of no leader, and has nothing newer in its log.
+    /// Whether this member would vote for the candidate: it has no contact with a leader, and nothing newer in its log.
     pub(super) fn answer(&self, candidate: PreVote) -> Answer {
         if self.leadership.borrow().leading {
             return Answer::Leads;
@@ -105,7 +105,7 @@ impl Elections {
         }
     }
 
-    /// Whether that very member answers where `node` says. The question changes nothing there.
+    /// Whether exactly this member responds at the address in `node`. The probe has no side effects.
     pub(super) async fn finds(&self, member: RaftId, node: &Node) -> bool {
         let connection = self.network.clone().new_client(member, node).await;
         let answer = connection.pre_vote(PreVote { last_log_id: None }, self.timing.follower()).await;
@@ -186,10 +186,10 @@ impl Elections {
         let is = |wanted: Answer| answers.iter().filter(move |(_, answer)| *answer == wanted).map(|(id, _)| *id);
         if let Some(leader) = is(Answer::Leads).next() {
             self.contact.note_sign(Sign::Leads, leader);
-            // It is only late: this machine is busy, or the way here is broken.
+            // The leader is only slow: this host is busy, or the route to it is broken.
             return false;
         }
-        // Where there is no leader at all, an election has failed, and nobody is waited for.
+        // With no leader at all, an election has failed, so there is no reason to wait.
         let gone = now.current_leader.is_none_or(|leader| is(Answer::Gone).any(|id| id == leader));
         let silence = self.surroundings.chance.within(1.0..1.3);
         let patient = !gone && self.contact.silence() < self.timing.leader_silence().mul_f64(silence);
@@ -201,7 +201,7 @@ impl Elections {
     }
 }
 
-/// Of each of the configurations, while one is being changed for another.
+/// Whether `granted` is a majority of every configuration, including both during joint consensus.
 fn is_majority(membership: &Membership<RaftId, Node>, granted: &BTreeSet<RaftId>) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.intersection(granted).count() * 2 > voters.len())
 }

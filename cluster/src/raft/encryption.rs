@@ -1,4 +1,4 @@
-//! Encryption at rest: each record is sealed with a key which lies beside the node's private key.
+//! Encryption at rest (AES-256-GCM): each record is encrypted with a key that is stored next to the node's private key.
 
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
@@ -20,8 +20,8 @@ pub(crate) enum SealError {
     Open,
 }
 
-/// The keys of a node's files: the newest seals, all of them open. More than one there are only while the files are being
-/// sealed anew.
+/// The keys for a node's files: the newest encrypts, and any of them decrypts. There is more than one only while the
+/// files are being re-encrypted.
 pub(crate) struct DiskKey {
     ring: RwLock<Ring>,
 }
@@ -95,7 +95,7 @@ impl DiskKey {
         Ok(())
     }
 
-    /// Seals `plain` for the place `context`, which must be given again to open it.
+    /// Encrypts `plain` with `context` as associated data, which decryption needs again.
     ///
     /// # Errors
     /// If it is too long to be sealed.
@@ -113,7 +113,7 @@ impl DiskKey {
     /// Opens what [`DiskKey::seal`] made.
     ///
     /// # Errors
-    /// If it was not sealed with this key for this place, or has been changed.
+    /// If it was not encrypted with these keys and this `context`, or has been modified.
     pub(crate) fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let (nonce, body) = sealed.split_at_checked(NONCE_LEN).ok_or(SealError::Open)?;
         self.ring()

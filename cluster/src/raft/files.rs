@@ -1,5 +1,5 @@
-//! The file system on which a member's files are, handed in as time and chance are: a simulated one is slow, fails, is full,
-//! and forgets in a crash what was not synced.
+//! The file system abstraction for Raft's files, injected like the clock and the RNG. The simulated one can be slow,
+//! fail, fill up, and lose unsynced data in a crash.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
@@ -14,12 +14,12 @@ use super::RaftError;
 use super::thread::Thread;
 use crate::env::{Work, done};
 
-/// What is done with files. All of it blocks, but for [`FileSystem::begin`].
+/// File operations. All of them block, except [`FileSystem::begin`].
 pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
-    /// Has work on the files done outside of the async threads, to its end, whoever waits for it.
+    /// Runs `work` outside the async threads, to completion even if the caller stops waiting.
     fn begin(&self, work: Work);
 
-    /// The same for what a member cannot wait for, whatever else there is to do: one after the other, each of it short.
+    /// The same for short, latency-critical work, which runs in order and does not queue behind other blocking work.
     fn begin_in_turn(&self, work: Work) {
         self.begin(work);
     }
@@ -55,19 +55,19 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// If it cannot be made, written, synced or renamed. The old one is then still there.
     fn replace(&self, path: &Path, content: &[u8]) -> Result<(), FileError>;
 
-    /// A file to write to, made anew or as it is.
+    /// Opens a file for writing. With `anew`, creates or truncates it.
     ///
     /// # Errors
     /// If it cannot be made or opened.
     fn open(&self, path: &Path, anew: bool) -> io::Result<Box<dyn OpenFile>>;
 
-    /// Gives a file another name, and takes that from another file.
+    /// Renames a file, replacing any file at `to`.
     ///
     /// # Errors
     /// If it cannot be renamed.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Gives a file one more name, which nothing has.
+    /// Creates a hard link at `other`, which must not exist.
     ///
     /// # Errors
     /// If it cannot be linked.
@@ -113,7 +113,7 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The machine's own.
+/// The host's real file system.
 #[derive(Debug, Default)]
 pub(crate) struct SystemFiles {
     thread: OnceLock<Option<Thread>>,
@@ -125,8 +125,11 @@ impl FileSystem for SystemFiles {
     }
 
     fn begin_in_turn(&self, work: Work) {
-        let start =
-            || Thread::start("raft-log").inspect_err(|error| tracing::warn!(%error, "no thread for the log")).ok();
+        let start = || {
+            Thread::start("raft-log")
+                .inspect_err(|error| tracing::warn!(%error, "cannot start the raft log thread"))
+                .ok()
+        };
         match self.thread.get_or_init(start) {
             Some(thread) => thread.begin(work),
             None => self.begin(work),
@@ -194,7 +197,7 @@ impl OpenFile for File {
     }
 }
 
-/// What `work` gives, done by [`FileSystem::begin`].
+/// Runs `work` with [`FileSystem::begin`] and returns its result.
 ///
 /// # Errors
 /// If it did not come to its end.

@@ -1,13 +1,14 @@
-//! The raft log and vote: in memory, and on [`disk`] as one file of sealed records, only ever appended to. When most of them
-//! are of entries that are gone, it is replaced by a copy of the others.
+//! Storage of the Raft log and vote: in memory, and on [`disk`] as one append-only file of encrypted records. When most
+//! records are of purged entries, the file is compacted into a copy.
 //!
 //! What one call writes is one [`record`]: it counts wholly or not at all. A crash can only have torn the last record:
 //! it is dropped. Any other damage was not done by a crash, and the file is refused.
 //!
-//! **A leader writes a transaction while its followers do** (Ongaro, Consensus: Bridging Theory and Practice, 10.2.1). openraft sends
-//! only what it believes to be on the disk, so it is told that early, and may count a majority too soon. Nothing comes of that
-//! before it is true: the entry is not applied (`save_committed`), no member hears that it is committed ([`Tip::has_synced`]), and
-//! nothing else is written, a vote least of all. A leader that may have lost it is not one when it starts ([`Log::forget_victory`]).
+//! **A leader writes a transaction in parallel with its followers** (Ongaro, Consensus: Bridging Theory and Practice,
+//! 10.2.1). openraft replicates only what it believes to be on disk, so the write is reported complete early, and
+//! openraft may count a majority too soon. That has no effect until the sync finishes: the entry is not applied
+//! (`save_committed`), no member is told that it is committed ([`Tip::has_synced`]), and nothing else is written,
+//! especially no vote. A leader that may have lost the entry does not restart as leader ([`Log::forget_victory`]).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -50,7 +51,7 @@ pub(super) struct Log {
     /// Up to which entry the snapshot on the disk reaches, if there is one.
     snapshot: Option<watch::Receiver<Option<LogId<RaftId>>>>,
     tip: watch::Sender<Tip>,
-    /// Whose it is.
+    /// The ID of the member that owns the log.
     member: Option<RaftId>,
     ahead: Arc<Mutex<Option<Ahead>>>,
 }
@@ -80,7 +81,7 @@ struct Ahead {
     written: Attempt,
 }
 
-/// What the file's records come to.
+/// The state that results from replaying the file's records.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     vote: Option<Vote<RaftId>>,
@@ -111,12 +112,12 @@ impl Log {
         })
     }
 
-    /// The same, which keeps its entries until they are in the snapshot.
+    /// Makes the log keep its entries until `snapshot` covers them.
     pub(super) fn behind(self, snapshot: &SnapshotFile) -> Self {
         Self { snapshot: Some(snapshot.reaches()), ..self }
     }
 
-    /// The same, which knows when its member leads.
+    /// Sets the member's ID, so that the log can tell when it is the leader's.
     pub(super) fn of(self, member: RaftId) -> Self {
         Self { member: Some(member), ..self }
     }
@@ -132,7 +133,7 @@ impl Log {
         memory.vote.is_none() && memory.purged.is_none() && memory.entries.is_empty()
     }
 
-    /// If `own` was the leader, it is from now on one that has only voted for itself. For before raft starts.
+    /// If `own` was the leader, demotes it to a candidate that has voted for itself. Call before Raft starts.
     pub(super) fn forget_victory(&self, own: RaftId) {
         let mut memory = self.memory.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(vote) = memory.vote.as_mut().filter(|vote| vote.leader_id.node_id == own) {
@@ -195,14 +196,15 @@ impl Log {
         }
     }
 
-    /// Whether these are transactions of its own member's, as the leader. Who the members are is always known from the disk.
+    /// Whether these are normal transactions that this member appends as leader. Membership changes are always synced
+    /// first.
     fn may_go_ahead(&self, entries: &[LogEntry]) -> bool {
         let vote = self.memory.read().unwrap_or_else(PoisonError::into_inner).vote;
         vote.is_some_and(|vote| vote.committed && Some(vote.leader_id.node_id) == self.member)
             && entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_)))
     }
 
-    /// One attempt to write the record, whoever waits for it.
+    /// Starts one attempt to write the record. It completes even if the caller stops waiting.
     fn begin(&self, record: &Arc<Record>) -> Attempt {
         let (log, record) = (self.clone(), record.clone());
         let put = move || {
@@ -227,7 +229,7 @@ impl Log {
         self.room.write(&self.path, attempt).await
     }
 
-    /// Twice in a row is as once.
+    /// Makes a record visible to readers. Repeating the call has no further effect.
     fn show(&self, record: &Record) {
         self.memory.write().unwrap_or_else(PoisonError::into_inner).absorb(record.clone());
     }
@@ -275,7 +277,7 @@ impl Log {
         memory.entries.range(index + 1..).map(|(_, entry)| size(entry)).sum()
     }
 
-    /// The newest entry behind which the others have at most so many bytes together; `None` where all have.
+    /// The newest index after which the remaining entries total at most `limit` bytes; `None` if the whole log does.
     pub(super) fn cut(&self, limit: usize) -> Option<u64> {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         if memory.bytes <= limit {
@@ -295,7 +297,7 @@ impl Log {
         // A write that raft has not waited for holds the lock as long as the disk likes.
         let log = self.clone();
         if let Err(error) = files::run_in_turn(self.room.files().as_ref(), move || log.disk().close()).await {
-            tracing::error!(%error, "the raft log was not closed");
+            tracing::error!(%error, "cannot close the raft log");
         }
     }
 
@@ -457,15 +459,15 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, log_id: LogId<RaftId>) -> Result<(), Failure> {
         if let Some(snapshot) = &mut self.snapshot {
-            // openraft has the log purged while it installs another's snapshot: a crash in between would leave neither. When
-            // nobody saves one any more, nothing is to be purged either, nor appended behind the gap.
+            // openraft purges the log while it installs the leader's snapshot, and a crash in between would leave
+            // neither. If the snapshot will never be saved, nothing may be purged, nor appended after the gap.
             let closed = self.room.closed();
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
                 saved = snapshot.wait_for(|reaches| *reaches >= Some(log_id)) => drop(saved),
                 () = closed => {
-                    let error = format!("the leader's snapshot was not taken: {}", self.room.why_closed());
+                    let error = format!("cannot install the leader's snapshot: {}", self.room.why_closed());
                     return Err(StorageIOError::write_logs(AnyError::error(error)).into());
                 }
             }
@@ -477,7 +479,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             let log = self.clone();
             self.room.files().begin(Box::new(move || {
                 if let Err(error) = log.copy() {
-                    tracing::warn!(error = crate::error::chain(&error), "the raft log keeps entries that are gone");
+                    tracing::warn!(error = crate::error::chain(&error), "cannot compact the raft log");
                 }
             }));
         }

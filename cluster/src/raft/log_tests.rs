@@ -1,4 +1,5 @@
-//! Whatever happens to the file, what was acknowledged is there or its damage is told.
+//! Durability tests of the Raft log: whatever happens to the file, acknowledged records survive or the damage is
+//! reported.
 
 use futures::FutureExt;
 use openraft::storage::RaftLogStorageExt;

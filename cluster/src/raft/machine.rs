@@ -32,7 +32,7 @@ pub(super) struct Machine {
     file: Arc<SnapshotFile>,
     room: Room,
     agreed: Agreed,
-    /// Whose it is.
+    /// The ID of the member that owns it.
     member: Option<RaftId>,
 }
 
@@ -58,7 +58,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// The same, which knows what its member has written as the leader.
+    /// Sets the member's ID, so that it can recognize entries written as leader.
     pub(super) fn of(self, member: RaftId) -> Self {
         Self { member: Some(member), ..self }
     }
@@ -97,7 +97,7 @@ impl Machine {
         self.agreed.note(view.cluster().map_or(0, |cluster| cluster.level));
     }
 
-    /// Changes the newest view in its place: only what somebody else still looks at is copied.
+    /// Updates the newest view in place, copying only the parts that readers still hold.
     fn carry_out(&self, index: u64, transaction: Option<&StoreTransaction>) -> Result<Outcome, Newer> {
         let mut outcome = Err(Newer);
         self.views.send_if_modified(|view| {
@@ -109,8 +109,7 @@ impl Machine {
     }
 }
 
-/// What a newer release has written. Whoever left out of it what he does not know would have another state than the
-/// others from then on.
+/// Data written by a newer release. A manager that skipped the unknown parts would diverge from the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the other managers' state has parts that this release of skep does not know: upgrade skep on this node, which has \
@@ -183,7 +182,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut outcomes = Vec::new();
         for entry in entries {
             if !outcomes.is_empty() {
-                // Whoever catches up has thousands, and shares this thread with what answers heartbeats.
+                // A member that catches up applies thousands of entries, on the thread that also answers heartbeats.
                 tokio::task::coop::consume_budget().await;
             } else if self.member != Some(entry.log_id.leader_id.node_id) {
                 // A follower has heard of this commit with the next entry, for whose answer the leader waits.

@@ -1,4 +1,5 @@
-//! Who is a manager: members are added as learners first, and removed before they lose their role.
+//! Raft membership changes and leadership transfer. Managers are added as learners first, and are removed from Raft
+//! before they lose their role.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::model::{self, ManagerStatus, NodeRole};
 use crate::store::{LEVEL, ProposeError, Store, update};
 use crate::transport::Caller;
 
-/// Removed numbers that are remembered.
+/// How many removed Raft IDs are remembered.
 const REMOVED_MAX: usize = 1000;
 
 /// Why the membership was not changed.
@@ -55,7 +56,7 @@ pub(crate) enum MembershipError {
         "this manager still answers at {0}: if this machine is a copy, stop its agent and delete its swarm directory"
     )]
     Twice(String),
-    /// Nobody would be left.
+    /// No voter would be left.
     #[error("the last manager cannot be removed")]
     Last,
     /// The change was made in raft, but not in the store.
@@ -154,7 +155,7 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Lets the swarm's state have everything that all managers know: each has said so lately, and none is added meanwhile.
+    /// Raises the schema level to the highest that every manager has recently reported. No manager is added meanwhile.
     ///
     /// # Errors
     /// If it could not be committed.
@@ -169,7 +170,7 @@ impl RaftNode {
         if level <= self.level() {
             return Ok(());
         }
-        tracing::info!(level, "every manager knows more of the swarm's state now");
+        tracing::info!(level, "raising the swarm's schema level: every manager supports it");
         self.write(|view| {
             let cluster = view.cluster().filter(|cluster| cluster.level < level)?;
             Some(update(model::Cluster { level, ..model::Cluster::clone(cluster) }))
@@ -186,10 +187,7 @@ impl RaftNode {
                 () = self.settings.surroundings.clock.sleep(self.settings.timing.scale(1000)) => {}
             }
             if let Err(error) = self.raise_level().await {
-                tracing::warn!(
-                    error = crate::error::chain(&error),
-                    "the swarm's state stays as earlier releases know it"
-                );
+                tracing::warn!(error = crate::error::chain(&error), "cannot raise the swarm's schema level");
             }
         }
     }
@@ -198,9 +196,9 @@ impl RaftNode {
     /// run out first, so it takes a second or two.
     ///
     /// # Errors
-    /// If there is nobody to take over, or it was not done in time.
+    /// If no voter can take over, or the transfer times out.
     pub(crate) async fn hand_over(&self) -> Result<(), MembershipError> {
-        // Nobody votes for who lacks entries, and no lease runs out while some are on their way.
+        // A member that lacks entries gets no votes, and the lease does not expire while entries are in flight.
         let (last, wait) =
             (self.raft.metrics().borrow().last_log_index, self.raft.wait(Some(self.settings.timing.request())));
         let committed = wait.applied_index_at_least(last, "another voter has the log").await;
@@ -305,7 +303,7 @@ impl RaftNode {
         if metrics.replication.is_none() { Err(MembershipError::NotLeader) } else { Ok(()) }
     }
 
-    /// Asks the new manager for what anyone may ask, so that a wrong address is found before it counts for the quorum.
+    /// Sends the new manager an unprivileged request, to detect a wrong address before it counts towards the quorum.
     async fn probe(&self, addr: &str) -> Result<(), MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
         let channel = self.settings.peers.channel(addr).map_err(|error| unreachable(error.to_string()))?;
@@ -320,7 +318,8 @@ impl RaftNode {
         }
     }
 
-    /// A copy of a member's machine believes that it has moved to `addr`, and would take the place of the one that runs.
+    /// Rejects a clone of a member's host, which believes that it has moved to `addr` and would replace the running
+    /// member.
     async fn refuse_copy(&self, member: &Member, addr: &str) -> Result<(), MembershipError> {
         let before = Node { node_id: member.node_id.clone(), addr: member.addr.clone() };
         let stays = match member.raft_id == self.id {
@@ -330,8 +329,8 @@ impl RaftNode {
         if stays { Err(MembershipError::Twice(before.addr)) } else { Ok(()) }
     }
 
-    /// Only members are sent entries: what another has may be from before the swarm was made anew, of a state too old to
-    /// name its number as removed. Raft would take them for its own.
+    /// Rejects a non-member that has log entries. They may predate the swarm's recreation from a state too old to list
+    /// its ID as removed, and Raft would take them for its own.
     async fn refuse_foreign_log(&self, raft_id: RaftId, addr: &str) -> Result<(), MembershipError> {
         let is_member = || self.members().iter().any(|member| member.raft_id == raft_id);
         if is_member() || !self.has_entries(addr).await? {
@@ -361,7 +360,7 @@ impl RaftNode {
     async fn note_member(&self, node_id: &str, status: Option<ManagerStatus>) -> Result<(), MembershipError> {
         self.write(|view| {
             let node = view.nodes().get(node_id)?;
-            // Who cannot write never sees that its trouble is noted, and tells it again and again.
+            // A manager that cannot write never sees that its error was stored, and keeps reporting it.
             if node.manager_status.clone().map(|noted| ManagerStatus { trouble: String::new(), ..noted }) == status {
                 return None;
             }
@@ -448,7 +447,7 @@ impl RaftMembership for MembershipService {
         }
         tracing::info!(node = %caller.node_id, addr = request.addr, "a manager joins");
         let node = Node { node_id: caller.node_id.into(), addr: request.addr };
-        // The change goes on when the caller hangs up: half a membership change helps nobody.
+        // The change continues if the caller disconnects, so that it is not left half done.
         let raft = self.raft.clone();
         #[expect(clippy::disallowed_methods, reason = "awaited here; goes on when the caller hangs up")]
         let added = tokio::spawn(async move {

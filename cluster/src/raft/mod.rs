@@ -1,10 +1,10 @@
-//! Consensus between managers: adapters which let openraft keep its log on disk, apply it to the store's view, and
-//! talk to the other managers. The state machine is [`crate::store::View::apply`] and nothing else.
+//! Raft consensus between managers: the adapters that let openraft store its log on disk, apply it to the store's view,
+//! and reach the other managers. The state machine is [`crate::store::View::apply`] and nothing else.
 //!
 //! On disk, in `ROOT/swarm/raft/`, sealed with a key that only this node has:
 //! `log` (votes and entries, appended), `snapshot` (the whole state, replaced), `id` (this member's number).
 //!
-//! **A member's number is never used again**: who lost its disk joins under a new one.
+//! **A Raft ID is never reused**: a manager that lost its disk joins under a new one.
 
 mod codec;
 mod disk;
@@ -62,7 +62,7 @@ pub(crate) fn last_known_view(dir: &Path, key: Arc<DiskKey>) -> Result<View, Raf
     Ok(view)
 }
 
-/// What helps a manager without usable files.
+/// Recovery advice for a manager whose files are unusable.
 const REMEDY: &str = "demote this node on another manager (skep node demote) and promote it again, and it gets everything from \
                       there; if it is the only manager, restore a saved state (skep swarm snapshot restore --force)";
 

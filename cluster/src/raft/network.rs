@@ -1,4 +1,4 @@
-//! How openraft reaches the other members: its messages inside gRPC, over the managers' TLS connections.
+//! The Raft network transport: openraft's messages over gRPC, on the managers' TLS connections.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -32,15 +32,15 @@ use crate::transport::{Lane, Peers};
 /// Largest raft message: a snapshot's part or a batch of entries, encoded.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// So long the news that an entry is committed waits for another entry to take it along.
+/// How long a commit notification waits for another entry to carry it.
 const LINGER: Duration = Duration::from_millis(2);
-/// While entries follow each other without a break, a member whom the majority does without gets them no more often than this: many in
-/// one message, and for one sync. Twice that is what a write loses when it is needed after all.
+/// Under continuous writes, a member that the quorum does not need gets entries at most this often, batched into one
+/// message and one sync. If it is needed after all, a write is delayed by twice this.
 const SPARE_PAUSE: Duration = Duration::from_millis(5);
 /// On a narrow link a heartbeat would be late behind entries of more bytes.
 const LARGE_BYTES: usize = 16 << 10;
 
-/// When each member was last heard of, and who does not answer.
+/// When each member last responded, and which are unresponsive.
 #[derive(Debug, Clone)]
 pub(super) struct Heard {
     members: Arc<Mutex<HashMap<RaftId, Member>>>,
@@ -55,12 +55,12 @@ struct Member {
     level: u32,
     /// Its time limits, as it has said last.
     limits_percent: u64,
-    /// The last call got no answer. Only the changes are worth a word.
+    /// The last call got no response. Only changes of this are logged.
     silent: bool,
 }
 
 impl Heard {
-    /// Of nobody yet.
+    /// Starts with no members.
     pub(super) fn new(clock: Arc<dyn Clock>, timing: Timing) -> Self {
         Self { members: Arc::default(), clock, timing }
     }
@@ -97,7 +97,7 @@ impl Heard {
     }
 
     fn note_silence(&self, member: RaftId, addr: &str, reason: &str) {
-        // Who comes back may be of an earlier release.
+        // It may come back running an earlier release.
         let noted = self.with(member, |member| {
             member.level = 0;
             std::mem::replace(&mut member.silent, true)
@@ -169,8 +169,8 @@ pub(super) struct Connection {
 
 type Appended = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>>;
 
-/// Entries that are on their way. openraft gives them as long as a heartbeat, and then asks for them to be sent again: begun anew
-/// each time, they would never get over a slow link.
+/// Entries in flight. openraft allows them one heartbeat interval and then retries; restarted each time, they would
+/// never cross a slow link.
 #[derive(Debug, Clone)]
 struct Delivery {
     after: Option<LogId<RaftId>>,
@@ -200,7 +200,7 @@ pub(super) enum Answer {
     No,
     /// It leads.
     Leads,
-    /// Nobody is there.
+    /// The member is not reachable at its address.
     Gone,
     /// Nothing, in time.
     Silent,
@@ -278,7 +278,7 @@ impl Line {
 impl Connection {
     /// Sends the entries up to `last`, or goes on waiting for the first of them.
     async fn deliver(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> Appended {
-        // Who has more to get than this would fall ever further behind.
+        // A member with a backlog would fall further behind if delayed.
         if std::mem::take(&mut self.is_spare) && Some(last) >= self.tip.borrow().appended {
             self.line.heard.clock.sleep(SPARE_PAUSE).await;
         }
@@ -307,7 +307,7 @@ impl Connection {
                 self.delivery = None;
                 (answer, Some(delivery.last))
             }
-            // openraft takes no news of a member that has nothing.
+            // openraft accepts no progress report for a member with an empty log.
             answer = self.line.beat_beside(rpc, delivery.beside), if rpc.prev_log_id.is_some() => (answer?, rpc.prev_log_id),
         };
         Ok(match answer {
@@ -346,7 +346,7 @@ impl Connection {
 fn failure<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node, E> {
     match status.code() {
         Code::DeadlineExceeded => NetworkError::new(status).into(),
-        // Also who takes a connection and ends it.
+        // Includes a peer that accepts the connection and then closes it.
         _ => Unreachable::new(status).into(),
     }
 }

@@ -1,4 +1,5 @@
-//! One running raft member: starts openraft over the files, proposes, reads, and tells who leads.
+//! A running Raft member: starts openraft on its files, proposes transactions, serves linearizable reads, and tracks
+//! the leader.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,14 +38,15 @@ const ENTRIES_KEPT: u64 = 500;
 const LOG_BYTES_KEPT: usize = 16 << 20;
 /// With so many bytes of entries a snapshot is due, however few they are.
 const LOG_BYTES_MAX: usize = 64 << 20;
-/// A part of a snapshot, before it is encoded, which makes it up to four times as large. One that is late has the whole begun anew.
+/// Size of a snapshot chunk before encoding, which makes it up to four times as large. If one chunk times out, the
+/// whole transfer restarts.
 const SNAPSHOT_PART_BYTES: u64 = 128 << 10;
 /// The largest transaction; the callers split theirs well below it.
 const TRANSACTION_BYTES_MAX: usize = 8 << 20;
-/// So many transactions that are late are remembered: each writer has one at most.
+/// How many timed-out proposals are remembered. Each writer has at most one.
 const LATE_MAX: usize = 16;
 
-/// openraft reports several times for each entry. Whoever has just read a report reads the next no sooner than this.
+/// Minimum interval between reads of openraft's metrics, which change several times per entry.
 const REPORTS_APART: Duration = Duration::from_millis(5);
 
 /// What a member needs to run.
@@ -64,7 +66,7 @@ pub(crate) struct RaftSettings {
     pub peers: Arc<Peers>,
     /// Time limits.
     pub timing: Timing,
-    /// Time and chance.
+    /// The clock and random number generator.
     pub surroundings: Surroundings,
     /// Entries between two snapshots, until the swarm's own setting is known.
     pub snapshot_interval: u64,
@@ -258,8 +260,8 @@ impl RaftNode {
         member == self.id || self.heard.within(member, limit)
     }
 
-    /// Whether this member leads for all that it knows: a majority has answered it lately, and it hands nothing over. Another
-    /// one may have been elected since, which nothing that is submitted here survives.
+    /// Whether this member believes that it is the leader: a majority has responded recently and no handover is in
+    /// progress. If another has been elected since, nothing submitted here will commit.
     pub(crate) fn leads(&self) -> bool {
         self.leadership.borrow().leading && !*self.handing_over.borrow()
     }
@@ -305,15 +307,14 @@ impl RaftNode {
         if over { Ok(()) } else { Err(ProposeError::NoQuorum) }
     }
 
-    /// Waits for a word of every voter, or until those that are silent have had their time: a new leader has heard of
-    /// nobody yet.
+    /// Waits until every voter has responded or timed out. A new leader has not heard from any yet.
     pub(crate) async fn meet_voters(&self) {
         let met = async {
             while self.members().iter().any(|member| member.voter && !self.is_reachable(member.raft_id)) {
                 self.settings.surroundings.clock.sleep(self.settings.timing.scale(50)).await;
             }
         };
-        // Who is silent for so long is counted as that.
+        // A voter that is silent this long counts as unreachable.
         let _ = self.limit(self.settings.timing.follower() * 2, met).await;
     }
 
@@ -324,7 +325,7 @@ impl RaftNode {
 
     /// Stops taking part. The files stay.
     pub(crate) async fn shutdown(&self) {
-        // Nobody waits for room on a full disk any longer.
+        // Ends all waits for disk space.
         self.room.close();
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(%error, "raft did not stop cleanly");
@@ -343,13 +344,14 @@ impl RaftNode {
         self.room.trouble().or_else(|| self.room.holdup(self.settings.timing.proposal()))
     }
 
-    /// What a user reads while raft has stopped here, or waits for its disk: it learns of no new leader then.
+    /// The error message for users while Raft has stopped here or is blocked on its disk, and so cannot learn of a new
+    /// leader.
     pub(crate) fn hindrance(&self) -> Option<String> {
         let failed = self.leadership.borrow().failed.clone();
         let reason = failed.or_else(|| self.room.holdup(self.settings.timing.proposal()))?;
         Some(format!(
-            "The manager at {} does not work: {reason}. Mend that, or use another manager. A change that was under way may \
-             still be made.",
+            "The manager at {} does not work: {reason}. Fix that, or use another manager. A change that was under \
+             way may still be made.",
             self.settings.addr
         ))
     }
@@ -362,7 +364,7 @@ impl RaftNode {
         }
     }
 
-    /// What becomes of it in time. One that is late and has a name is kept for who submits it again.
+    /// Waits for the proposal's result, with a timeout. A timed-out proposal with a request ID is kept for the retry.
     async fn outcome(&self, mut proposal: Proposal) -> Result<u64, ProposeError> {
         let Ok(outcome) = self.limit(self.settings.timing.proposal(), &mut proposal.written).await else {
             if !proposal.transaction.request_id.is_empty() {
@@ -376,7 +378,8 @@ impl RaftNode {
         outcome.inspect(|_| measures.committed(clock.instant().saturating_duration_since(proposal.begun)))
     }
 
-    /// The same transaction, if it was late in this term: a copy behind it would be later still, and hold up all others.
+    /// Takes the same transaction if it timed out in this term. A duplicate behind it would take even longer and delay
+    /// all others.
     fn take_late(&self, term: u64, transaction: &StoreTransaction) -> Option<Proposal> {
         let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
         late.retain(|earlier| earlier.term == term);
@@ -424,7 +427,7 @@ impl Store for RaftNode {
         let is_empty = transaction.actions.is_empty();
         let mut transaction = understood(&self.view(), transaction)?;
         if transaction.actions.is_empty() && !is_empty {
-            // Whoever wants it asks again, and not at once.
+            // The caller will retry, so slow it down.
             self.settings.surroundings.clock.sleep(self.settings.timing.scale(500)).await;
             return Ok(self.view().version());
         }
@@ -489,8 +492,9 @@ impl Drop for Submitted {
     }
 }
 
-/// openraft lets a leader that is started again go on in its term. If its files lack entries that it has sent, it then gives others
-/// their numbers, and the members take them for those that they have. So it has to be elected anew, unless it is alone.
+/// openraft lets a restarted leader continue in its term. If its files lack entries that it has sent, it reuses their
+/// indexes, and followers mistake the new entries for those they have. So it must be re-elected, unless it is the only
+/// member.
 async fn resign(id: RaftId, mut log: Log, machine: &mut Machine) -> Result<(), RaftError> {
     let known = StorageHelper::<TypeConfig, _, _>::new(&mut log, machine).get_membership().await;
     let known = known.map_err(|error| RaftError::Core(error.to_string()))?;
@@ -520,7 +524,8 @@ fn config(settings: &RaftSettings) -> Result<Config, RaftError> {
     config.validate().map_err(|error| RaftError::Core(error.to_string()))
 }
 
-/// The number in the file at `path`, made before the log. Under a new one a member would wait for a leader for ever.
+/// Reads the Raft ID from `path`, or creates it if there is no log yet. With an existing log and a new ID, a member
+/// would wait for a leader forever.
 fn member_id(
     files: &dyn FileSystem,
     path: &Path,
@@ -612,13 +617,13 @@ async fn take_snapshots(
         if is_due && asked != Some(snapshot) {
             asked = Some(snapshot);
             if let Err(error) = raft.trigger().snapshot().await {
-                tracing::warn!(%error, "no snapshot could be asked for");
+                tracing::warn!(%error, "cannot trigger a raft snapshot");
             }
         }
         if let Some(upto) = log.cut(LOG_BYTES_KEPT).map(|upto| upto.min(snapshot)).filter(|upto| *upto > cut) {
             cut = upto;
             if let Err(error) = raft.trigger().purge_log(upto).await {
-                tracing::warn!(%error, "the log keeps entries that are in the snapshot");
+                tracing::warn!(%error, "cannot purge the raft log entries that the snapshot covers");
             }
         }
         clock.sleep(REPORTS_APART).await;

@@ -1,4 +1,4 @@
-//! Members over loopback TLS, with real files.
+//! Tests of Raft members over loopback TLS, with real files.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};

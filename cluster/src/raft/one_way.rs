@@ -1,4 +1,5 @@
-//! Managers of which one can call the other, and not the other way round, as behind a firewall: how that shows, and in what words.
+//! Detects asymmetric connectivity between managers, where only one can connect to the other (as behind a firewall),
+//! and builds the error messages for it.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use super::types::RaftId;
 const REMEDY: &str = "Open that TCP port to all nodes, in the firewalls of the machines and between them.";
 
 impl RaftNode {
-    /// Whether a member has looked for a leader here within `limit`.
+    /// Whether a member has sent a pre-vote request here within `limit`.
     pub(crate) fn has_called(&self, member: RaftId, limit: Duration) -> bool {
         self.elections.contact.has_sign(Sign::Asks, member, limit)
     }
@@ -26,7 +27,8 @@ impl RaftNode {
             .then(|| format!("The manager at {own} cannot connect to the leader at {tried}. If this goes on: {REMEDY}"))
     }
 
-    /// Why a request finds no leader, if it is not that managers are gone. It could not be passed on to the address `tried`.
+    /// Explains a missing leader if the cause is a blocked port rather than lost managers. `tried` is the address to
+    /// which forwarding failed.
     pub(crate) fn closed_port(&self, tried: Option<&str>) -> Option<String> {
         let (contact, timing, own) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
         if contact.silence() <= timing.leader_silence() {

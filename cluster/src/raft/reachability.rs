@@ -1,8 +1,10 @@
-//! A leader that the others cannot call gives way. Raft never notices that, as it is the leader who calls; but sessions and
-//! commands go the other way. So it has itself called back, by a new connection: firewalls keep those that there are.
+//! Inbound reachability check: a leader that the others cannot connect to transfers its leadership. Raft never notices
+//! this case, since the leader opens the connections, but sessions and commands go the other way. So the leader asks
+//! the others to connect back, on a new connection because firewalls let established ones through.
 //!
-//! **It gives way only to a voter that calls a majority and is called by it**, and so has no reason to give way in turn. Who does
-//! not answer, or does not know the question, counts neither against the leader nor for a successor.
+//! **It transfers leadership only to a voter with two-way connectivity to a majority**, which therefore has no reason
+//! to transfer it again. A voter that does not respond, or does not support the request, counts neither against the
+//! leader nor for a successor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +19,16 @@ use crate::api::ReachRequest;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::transport::{Lane, is_answered};
 
-/// Between two looks, in milliseconds before they are scaled, as those that follow.
+/// Interval between checks. This and the following constants are in milliseconds, before scaling.
 const PAUSE_MS: u64 = 3000;
 /// Between the failure of one member and the attempt of all.
 const AGAIN_MS: u64 = 500;
-/// After the port was closed, that is taken to be why nodes are silent.
+/// For this long after the port was found blocked, missed node heartbeats are attributed to that.
 const EXCUSE_MS: u64 = 5000;
-/// After a leader has tried to give way, or found nobody for it.
+/// Pause after a handover attempt, or after finding no successor.
 const REST_MS: u64 = 30_000;
 
-/// Whom each voter that has answered can call.
+/// For each voter that responded, the members it can connect to.
 type Reached = BTreeMap<RaftId, Vec<RaftId>>;
 
 /// A manager's port, as the others see it while it leads.
@@ -48,7 +50,7 @@ impl Port {
         Self { raft, until: Mutex::default() }
     }
 
-    /// Looks again and again, for as long as it is polled.
+    /// Checks periodically for as long as it is polled.
     pub(crate) async fn watch(&self) {
         loop {
             self.pause(PAUSE_MS).await;
@@ -56,8 +58,8 @@ impl Port {
         }
     }
 
-    /// Gives way if that is called for. Returns whether silent nodes are to get their time anew: they could not call this
-    /// manager, and now they can, or another.
+    /// Transfers leadership if necessary. Returns whether silent nodes should get a fresh timeout: they could not
+    /// connect to this manager, and now can connect to it or to its successor.
     pub(crate) async fn look(&self) -> bool {
         let mut until = self.until.lock().await;
         if self.raft.leads() && until.rest <= Some(self.now()) && self.examine(&mut until).await {
@@ -85,7 +87,7 @@ impl Port {
         tracing::warn!(
             addr = raft.settings.addr.as_str(),
             successor = successor.map_or("none", |successor| successor.addr.as_str()),
-            "most managers cannot connect to this one, which leads: open its port in the firewall"
+            "most managers cannot connect to this leader: open its port in the firewall"
         );
         let Some(successor) = successor else { return false };
         if let Err(error) = raft.hand_over_to(successor).await {
@@ -102,7 +104,7 @@ impl Port {
         }
         let own = self.raft.id;
         for voter in voters {
-            // The tasks of a dead node wait for this: who may have died is not asked.
+            // Rescheduling a dead node's tasks waits for this check, so skip voters that may be dead.
             if voter.raft_id != own
                 && self.raft.has_answered(voter.raft_id, self.raft.settings.timing.follower())
                 && let Some(reached) = self.ask(voter, &[own]).await

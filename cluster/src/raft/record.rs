@@ -1,4 +1,4 @@
-//! The frame of one record in the raft log, and what to think of bytes that are none.
+//! Framing of Raft log records, and telling a torn write from corruption.
 //!
 //! A record is `mark, length, sealed bytes`; its number in the file is part of the seal, so that records cannot be
 //! moved. Called by the log only.
@@ -70,9 +70,9 @@ pub(super) fn read(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record
     Some((record, FRAME + length))
 }
 
-/// Whether `tail`, which begins at the file's byte `at` where record `number` should and does not, is what a crash leaves
-/// of the record that was being written. It is not where all of it has been written, nor where another record was begun
-/// behind it.
+/// Whether `tail` is a torn write: what a crash leaves of the record being written. `tail` starts at file offset `at`,
+/// where record `number` failed to decode. It is not torn if that record was written completely, or if another starts
+/// after it.
 ///
 /// How many records a hole has swallowed is not known, so a record behind it may have any number for which there was
 /// room. Nor need its seal be looked at where another record follows in turn: that four random bytes are a mark, and the

@@ -1,4 +1,4 @@
-//! Takes the messages of other members and gives them to openraft.
+//! The Raft gRPC service: receives other members' messages and passes them to openraft.
 
 use openraft::raft::{AppendEntriesResponse, VoteRequest};
 use serde::Serialize;
@@ -34,7 +34,10 @@ impl RaftService {
     fn decode<T: DeserializeOwned>(&self, request: Request<RaftMessage>) -> Result<T, Status> {
         let message = request.into_inner();
         if message.to != self.id {
-            return Err(Status::not_found("another member is meant: this address was given to a new manager"));
+            return Err(Status::not_found(
+                "the message is for another raft member: this address now belongs to a new \
+                         manager",
+            ));
         }
         codec::read(&message.payload).map_err(|error| Status::invalid_argument(format!("not a raft message: {error}")))
     }
@@ -59,7 +62,8 @@ impl Raft for RaftService {
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let rpc: VoteRequest<RaftId> = self.decode(request)?;
-        // Before the vote is on the disk: meanwhile this member would stand itself, and depose whom it votes for.
+        // Record this before the vote is on disk. Otherwise this member could start its own election meanwhile, and
+        // depose the candidate it votes for.
         if self.elections.answer(PreVote { last_log_id: rpc.last_log_id }) == Answer::Yes {
             self.elections.contact.note();
         }

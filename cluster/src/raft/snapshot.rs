@@ -1,5 +1,5 @@
-//! The newest snapshot on disk: one sealed file, replaced as a whole. As many older ones as the swarm wants are kept
-//! beside it under `snapshot-INDEX`, for people: nothing here reads them.
+//! Raft snapshot storage: the newest snapshot is one encrypted file, replaced atomically. The configured number of
+//! older ones is kept as `snapshot-INDEX` for operators; nothing here reads them.
 
 use std::io::Cursor;
 use std::path::{Path, PathBuf};
@@ -105,7 +105,7 @@ impl SnapshotFile {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(stored);
         self.reaches.send_replace(reaches);
         if let Err(error) = self.prune(usize::try_from(older).unwrap_or(usize::MAX)) {
-            tracing::warn!(error = crate::error::chain(&error), "old snapshots are not removed");
+            tracing::warn!(error = crate::error::chain(&error), "cannot remove old snapshots");
         }
         Ok(())
     }
@@ -122,7 +122,7 @@ impl SnapshotFile {
         for path in older.into_iter().chain(newest) {
             let sealed = self.files.read(&path).map_err(context("read", &path))?;
             let Ok(plain) = self.key.open(CONTEXT, &sealed) else {
-                tracing::warn!(path = %path.display(), "a snapshot is damaged: it is not sealed anew");
+                tracing::warn!(path = %path.display(), "cannot re-encrypt a damaged snapshot");
                 continue;
             };
             let sealed =

@@ -1,5 +1,5 @@
-//! A thread of the log's own. The runtime's threads for blocking work may all be taken, by containers that are slow to stop
-//! for one, and a manager that cannot write its log is none.
+//! A dedicated thread for Raft log writes. The runtime's blocking pool can be exhausted, for example by containers that
+//! are slow to stop, and a manager cannot work without writing its log.
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};
@@ -21,7 +21,7 @@ impl Thread {
         Ok(Self(sender))
     }
 
-    /// Has something done. Whoever waits for it learns if it does not come to that: the work is dropped.
+    /// Queues `work`. If it cannot run, it is dropped, which a waiting caller notices.
     pub(super) fn begin(&self, work: Work) {
         if self.0.send(work).is_err() {
             tracing::error!("the log's thread has ended");

@@ -1,4 +1,4 @@
-//! The types with which openraft is used.
+//! The openraft type configuration: member ID, node, log entry payload and apply result.
 
 use std::io::Cursor;
 

@@ -1,4 +1,4 @@
-//! Which nodes a task may go to. Why it can go nowhere is told by [`super::reasons`].
+//! Scheduler filters: which nodes are eligible for a task. [`super::reasons`] explains why none is.
 
 use super::neighbours::{Demands, Neighbours};
 use super::nodes::NodeInfo;
@@ -97,7 +97,7 @@ impl Filter {
         of_node.chain(self.neighbours.iter().filter(differs).map(|n| n.text.as_str()))
     }
 
-    /// Whether the other services that a task has to be beside have left the node, or those have come that it must not be.
+    /// Whether services that the task must share a node with have left it, or services that it must avoid have arrived.
     pub(super) fn is_estranged(&self, info: &NodeInfo) -> bool {
         let mut of_others = self.neighbours.iter().filter(|n| !n.services.contains(&self.service));
         of_others.any(|n| info.has_any_of(&n.services) != n.wanted)

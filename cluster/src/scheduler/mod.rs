@@ -1,4 +1,5 @@
-//! PENDING tasks get a node: one that passes every filter and, among those, the one with the least of the service.
+//! The scheduler assigns each PENDING task to a node: of those that pass every filter, the one with the fewest tasks of
+//! the service.
 //!
 //! All tasks of a service version are placed together, over counts kept in memory while deciding, so that thousands
 //! of tasks cost little more than one. A task that can go nowhere keeps the reason in its status. One that runs is moved
@@ -28,22 +29,22 @@ use reasons::{explain, outline};
 
 pub(crate) use rebalance::Rebalancer;
 
-/// How far nodes are from taking a waiting task is told anew so often: it changes with every task that comes or goes.
+/// How often the details in a pending task's reason are refreshed. They change with every task that starts or ends.
 const DETAILS_NS: i64 = 30 * SECOND_NS;
 
-/// What speaks for nodes beside the state. It changes all the time, and decides only between nodes that are equal otherwise.
+/// Placement hints from outside the store. They change constantly, and only break ties.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Merits {
     /// Those that have the image.
     pub having: BTreeSet<NodeId>,
-    /// How many quarters of their processors are wanted.
+    /// CPU demand of each node, in quarters of its capacity.
     pub busy: Arc<BTreeMap<NodeId, u32>>,
 }
 
-/// What the leader has heard of the nodes that speaks for them, for tasks of an image.
+/// Returns the placement hints that nodes have reported, for an image.
 pub(crate) type Hearsay = Arc<dyn Fn(&str) -> Merits + Send + Sync>;
 
-/// The brain that places tasks.
+/// The reconciler that assigns tasks to nodes.
 #[derive(Default)]
 pub(crate) struct Scheduler {
     reader: Reader,
@@ -65,7 +66,7 @@ impl Brain for Scheduler {
 
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
         self.survey.heed(self.reader.read(view, now_ns));
-        // Also where nothing waits: whoever comes next is not to pay for all that has changed since the last.
+        // Also when nothing is pending, so that the next task does not pay for all the accumulated changes.
         let nodes = self.survey.of(view, now_ns);
         let groups = pending(view);
         if groups.is_empty() {
@@ -105,7 +106,7 @@ impl Brain for Scheduler {
     }
 }
 
-/// Who is placed before whom: the room that a task leaves is for the next in its place, however long others have waited.
+/// Scheduling order: the capacity that a task frees goes to the next task in its slot, however long others have waited.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
     HasVolumes,
@@ -170,7 +171,7 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// Nobody who is placed from now on gets the room of these tasks.
+    /// Keeps the capacity of these tasks from all tasks placed later in this pass.
     fn keep_rooms(&mut self, tasks: Vec<&Task>) {
         for task in tasks {
             let Some(info) = self.nodes.get_mut(&task.node_id) else { continue };
@@ -179,8 +180,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Where tasks are spread, takes out those that wait for the end of one that fills its node: they might leave its branch for good.
-    /// Returns those that are waited for.
+    /// With spread preferences, defers tasks whose stopping predecessor still fills its node, since they might
+    /// otherwise leave its branch for good. Returns those predecessors.
     fn put_off(&self, tasks: &mut Vec<&Task>, filter: &Filter) -> Vec<&'a Task> {
         let waits = |task: &Task| task.desired_state == TaskState::Ready && !task.spec.placement.spread.is_empty();
         let slots: BTreeSet<u64> = tasks.iter().filter(|it| waits(it)).map(|it| it.slot).collect();
@@ -196,8 +197,8 @@ impl<'a> Round<'a> {
         filling
     }
 
-    /// Where a task goes that is to stay on a node for want of addresses, if it does not fit there or keeps failing: a node that is
-    /// on its networks already needs none either. The service's slots that are `moving` are sought once for all its tasks.
+    /// Another node for a task that is pinned because addresses are short, if it does not fit its node or keeps failing
+    /// there. A node already on its networks needs no new address either. `moving` caches the service's moving slots.
     fn other_with_balancers(
         &self,
         service: Option<&Service>,

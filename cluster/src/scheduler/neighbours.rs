@@ -1,17 +1,17 @@
-//! Which services want to be beside which, or apart: what constraints demand and preferences wish, by the services' ids.
+//! Service affinity and anti-affinity: resolves hard constraints and weighted preferences to service IDs.
 
 use crate::model::constraints::{self, Constraint};
 use crate::model::{Service, ServiceId, Task};
 use crate::store::{ServiceGroup, View};
 
-/// All demands of the swarm's services on their neighbours.
+/// The affinity constraints of all services in the swarm.
 pub(super) struct Demands<'a> {
     /// Of which they are.
     pub view: &'a View,
     all: Vec<(&'a Service, Constraint)>,
 }
 
-/// What a node must have tasks of, or none of.
+/// Services that a node must, or must not, have tasks of.
 #[derive(Debug)]
 pub(super) struct Neighbours {
     /// As its user wrote it.
@@ -43,8 +43,7 @@ impl<'a> Demands<'a> {
         Self { view, all }
     }
 
-    /// What a task demands of its neighbours, and what keeps it from others: who wants to be apart from a service is
-    /// left alone by it, too.
+    /// A task's own affinity constraints, plus other services' anti-affinity to it: anti-affinity is symmetric.
     pub(super) fn of(&self, task: &Task, own: &[Constraint]) -> Vec<Neighbours> {
         let mut found = Vec::new();
         for rule in own.iter().filter(|rule| rule.is_of_services()) {
@@ -79,7 +78,7 @@ impl<'a> Demands<'a> {
         all.filter(|other| other.id != service.id).map(|other| other.id.clone()).collect()
     }
 
-    /// What a task wishes.
+    /// A task's weighted affinity preferences.
     pub(super) fn pulls(&self, task: &Task) -> Vec<Pull> {
         let pull = |affinity: &crate::model::Affinity| {
             let meant = self.services().filter(|service| constraints::is_service(service, &affinity.service));

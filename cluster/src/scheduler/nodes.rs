@@ -1,4 +1,5 @@
-//! What the scheduler knows of each node while it decides, changed with each task that it places.
+//! The scheduler's per-node accounting of resources, tasks, host ports and failures, updated with each task that it
+//! places.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -102,7 +103,7 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// These are the news since the last call.
+    /// Marks the nodes that changed since the last call as stale.
     pub(super) fn heed(&mut self, news: Option<News>) {
         self.stale = self.stale.take().zip(news).map(|(mut stale, news)| {
             stale.extend(news.nodes);
@@ -110,14 +111,14 @@ impl Survey {
         });
     }
 
-    /// What was counted at these nodes is perhaps not committed.
+    /// Marks these nodes as stale, because what was counted on them may not get committed.
     pub(super) fn doubt(&mut self, nodes: BTreeSet<NodeId>) {
         if let Some(stale) = &mut self.stale {
             stale.extend(nodes);
         }
     }
 
-    /// As it is in `view`. What is changed in it stays until something is heeded or doubted.
+    /// Recomputes the stale nodes from `view`. Changes to the result last until a node is marked stale again.
     pub(super) fn of(&mut self, view: &View, now_ns: i64) -> &mut BTreeMap<NodeId, NodeInfo> {
         match self.stale.replace(BTreeSet::new()) {
             None => self.nodes = survey(view, now_ns),

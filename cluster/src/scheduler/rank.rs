@@ -1,7 +1,7 @@
-//! The order in which nodes take a service's tasks: evenly over the branches of the spread preferences, then those
-//! where the service does not keep failing, then those with fewest of its tasks (more or fewer, as it likes their other
-//! tasks), fewest tasks at all; of equal ones those that have the image, the least busy, lowest id. Where tasks are packed, the
-//! fullest node comes before the emptier ones.
+//! Node ranking for a service's tasks. In order: spread evenly over the spread preferences' branches; avoid nodes where
+//! the service keeps failing; fewest tasks of the service, adjusted by affinity weights; fewest tasks in total. Ties go
+//! to nodes that have the image, then the least busy, then the lowest ID. With bin packing, the fullest node comes
+//! first.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,12 +20,12 @@ type Score = (bool, i64, Reverse<i64>, usize, usize);
 type Ease = (bool, u32);
 /// Ties are broken by the id.
 type Candidate = (Score, Ease, NodeId);
-/// How badly a task stands: how many of its service are in its branches, and the score of its node.
+/// How badly a task is placed: the number of its service's tasks in each of its branches, and its node's score.
 pub(super) type Plight = (Vec<usize>, Score);
 
 /// How nodes are compared for one group of tasks.
 pub(super) struct Taste {
-    /// What is liked and disliked.
+    /// Weighted affinity and anti-affinity preferences.
     pub pulls: Vec<Pull>,
     /// What is reserved, where tasks are packed by it.
     pub packed_by: Option<Resources>,
@@ -201,7 +201,7 @@ impl<'a> Queue<'a> {
     /// Counts a task just placed on `info` and queues the node again.
     pub(super) fn placed(&mut self, info: &NodeInfo) {
         let candidate = self.candidate(info, 0);
-        // It takes nobody's place: it may turn out to be full.
+        // It evicts no other candidate, since it may turn out to be full.
         self.root.add(&self.path(info), 1, Some(candidate), usize::MAX);
     }
 

@@ -1,4 +1,5 @@
-//! Why a task can go nowhere: docker's words for each kind of reason, and in brackets how far the nodes are from taking it.
+//! Builds the "no suitable node" message of an unschedulable task: Docker's text for each reason, with details in
+//! parentheses.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

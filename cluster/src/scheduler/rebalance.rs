@@ -1,4 +1,4 @@
-//! Evens out where a service's tasks run, when somebody asks for it, or from time to time where the service wants that.
+//! Rebalances a service's running tasks across nodes, on request, or periodically if the service enables that.
 //!
 //! A task moves only if its node, without it, would still be a worse place than another; the one that stands worst goes
 //! first. So as few move as have to. What moves is only marked here: the orchestrator makes another task where it should
@@ -19,10 +19,10 @@ use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Place, Rebalance, Se
 use crate::reconciler::{Brain, Decision, IdSource};
 use crate::store::{ServiceGroup, TRANSACTION_ACTIONS_MAX, View, update};
 
-/// Between two looks at a service that is to be kept even.
+/// Interval between automatic rebalances of a service.
 const PAUSE_NS: i64 = 300 * SECOND_NS;
 
-/// The brain that moves tasks which run.
+/// The reconciler that moves running tasks.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rebalancer;
 
@@ -45,7 +45,7 @@ impl Brain for Rebalancer {
                     let nodes = nodes.get_or_insert_with(|| survey(view, now_ns));
                     step(view, service, request, nodes, now_ns, &mut decision);
                 }
-                // Whoever has asked would wait for somebody to decide on the update.
+                // End the request, or its client would wait until a user resolves the paused update.
                 Phase::Paused if service.rebalance == Some(request) => {
                     let over = Rebalance { completed_at_ns: now_ns, ..request };
                     decision.change(update(Service { rebalance: Some(over), ..Service::clone(service) }));
@@ -58,8 +58,8 @@ impl Brain for Rebalancer {
     }
 }
 
-/// A request with no moment later than `now_ns`; `None` if it has none. Tasks that are moved for one that lies ahead would seem
-/// older than it, and nobody would watch them.
+/// The request with future timestamps clamped to `now_ns`; `None` if it has none. Tasks moved for a request dated in
+/// the future would look older than it, and would not be monitored.
 fn brought_back(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
     let (requested_at_ns, completed_at_ns) = (last.requested_at_ns.min(now_ns), last.completed_at_ns.min(now_ns));
     let now = Rebalance { requested_at_ns, completed_at_ns, ..last };
@@ -196,7 +196,7 @@ fn worst<'a>(
     let followers = demands.followers(service);
     let unhappy = staying.keys().filter_map(|from| {
         let info = nodes.get(*from)?;
-        // Those who follow it would be left without it, and it would flee from them again once they have come.
+        // Moving it would strand the services with affinity to it, and it would move away again once they had followed.
         let is_held = info.tasks_of(&service.id) == 1 && info.has_any_of(&followers);
         let (plight, to) = queue.better(info).filter(|_| !is_held)?;
         Some((plight, *from, to))

@@ -1,4 +1,5 @@
-//! Addresses run short, are freed and given again: never twice, and never so that what they are for cannot run.
+//! Simulation tests of IP address exhaustion and reuse: no address is allocated twice, or in a way that keeps its task
+//! from running.
 
 use super::*;
 use crate::allocator::Allocator;
@@ -87,7 +88,13 @@ fn an_address_that_stands_for_all_is_nobodys() {
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     let mut spec = on_network(replicated(1, "x"), "tiny");
     spec.task.networks[0].virtual_address = "10.9.0.7".into();
-    assert!(world.add_service("s", spec).unwrap_err().message().contains("stands for all of 10.9.0.0/29"));
+    assert!(
+        world
+            .add_service("s", spec)
+            .unwrap_err()
+            .message()
+            .contains("is the network or broadcast address of 10.9.0.0/29")
+    );
 }
 
 #[test]

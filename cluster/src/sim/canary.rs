@@ -1,4 +1,4 @@
-//! Updates that wait after their first tasks until somebody says how they go on.
+//! Simulation tests of canary updates, which wait after their first tasks until the user promotes or aborts them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The leader's clock is set back, or the next leader's is behind: nothing is forgotten, and nobody waits for it.
+//! Simulation tests of clock skew: when the leader's clock is set back, or the next leader's is behind, no work is lost
+//! or delayed.
 
 use std::collections::BTreeMap;
 

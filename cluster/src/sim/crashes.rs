@@ -1,4 +1,4 @@
-//! Tasks that fail again and again, or never get on.
+//! Simulation tests of tasks that crash-loop or make no progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Jobs that the clock starts.
+//! Simulation tests of scheduled (cron) jobs.
 
 use super::*;
 use crate::model::{

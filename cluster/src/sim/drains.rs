@@ -1,4 +1,4 @@
-//! Nodes that are emptied for their maintenance.
+//! Simulation tests of draining nodes for maintenance.
 
 use super::*;
 use crate::api::MountType;

@@ -1,5 +1,5 @@
-//! A world that is too large to be looked at as a whole in every round: its nodes act on what has changed, and the leader
-//! commits in packs, as in earnest.
+//! A simulated swarm too large to scan in every round: its nodes act only on changes, and the leader commits in
+//! batches, as in production.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -92,7 +92,7 @@ impl Large {
         self.world.add_service(name, on_network(replicated(tasks, "web:1"), &network))
     }
 
-    /// Every brain decides once.
+    /// Every reconciler decides once.
     pub fn lead(&mut self) {
         let world = &mut self.world;
         let mut brains = std::mem::take(&mut world.brains);

@@ -1,4 +1,4 @@
-//! The real leader and real agents in one process, over real gRPC, with machines that only pretend.
+//! The real leader and real agents in one process, over real gRPC, with simulated hosts.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -720,7 +720,7 @@ async fn the_managers_keep_little_of_a_node_that_tells_much() {
     let much = "x".repeat(600 << 10);
     let description = Some(crate::api::NodeDescription { hostname: much.clone(), ..Default::default() });
     let refused = client.session(SessionRequest { description, ..SessionRequest::default() }).await.unwrap_err();
-    assert!(refused.message().contains("bytes of itself at most"), "{refused}");
+    assert!(refused.message().contains("bytes at most: give it fewer labels"), "{refused}");
     let mut session = client.session(SessionRequest::default()).await.unwrap().into_inner();
     let session_id = session.message().await.unwrap().unwrap().session_id;
     let report = crate::api::NetworkReport { failures: [("n".to_owned(), much)].into(), ..Default::default() };

@@ -1,4 +1,5 @@
-//! A machine without a kernel: containers run at once and stop when told. It outlives its agent, as containers do.
+//! A simulated host without a kernel: containers start at once and stop on request. It outlives its agent, as
+//! containers do.
 //!
 //! The simulated [`World`](super::World) drives it step by step; a real agent drives it as its [`Executor`].
 

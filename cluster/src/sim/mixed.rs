@@ -1,4 +1,5 @@
-//! A swarm does its work also while one of its managers is of the first release, which is told nothing that it does not know.
+//! Mixed-version simulation tests: a swarm keeps working while one manager runs the first release, which is never sent
+//! fields that it does not know.
 
 use std::collections::BTreeMap;
 

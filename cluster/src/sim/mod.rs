@@ -1,5 +1,5 @@
-//! Simulated swarms, for tests and for `make sim`: the real brains, control API and worker steps, machines that only
-//! pretend, and time that is turned by hand; and [`managers`], which agree through raft and have no workers.
+//! Simulated swarms, for tests and for `make sim`: the real reconcilers, control API and worker steps, with simulated
+//! hosts and a manual clock; and [`managers`], which run Raft and have no workers.
 
 mod large;
 mod machine;

@@ -1,4 +1,4 @@
-//! Services that start one after the other.
+//! Simulation tests of service start order (dependencies).
 
 use super::*;
 use crate::model::{

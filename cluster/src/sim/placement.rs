@@ -1,4 +1,4 @@
-//! Where tasks go, and why they go nowhere.
+//! Simulation tests of task placement, and of the reasons given for unschedulable tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

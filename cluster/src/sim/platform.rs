@@ -1,4 +1,5 @@
-//! What the platform causes is not held against a task, and an update replaces no more than it has to.
+//! Simulation tests: failures that the platform causes do not count against a task, and an update replaces no more
+//! tasks than necessary.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Services come up, scale, follow nodes and go.
+//! Simulation tests of the service lifecycle: start, scaling, node changes and removal.
 
 use std::collections::BTreeSet;
 

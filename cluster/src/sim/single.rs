@@ -1,4 +1,4 @@
-//! Tasks of which there is never more than one, whoever has lost whom.
+//! Simulation tests of `--single` tasks: two never run at once, whichever connections are lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

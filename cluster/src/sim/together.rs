@@ -1,4 +1,5 @@
-//! All that a service can ask for, in any combination, while nodes fail and its user changes his mind.
+//! Simulation tests of all service features in any combination, while nodes fail and the user keeps changing the
+//! service.
 
 use std::sync::Arc;
 

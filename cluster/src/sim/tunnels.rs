@@ -1,4 +1,4 @@
-//! Tunnels between a client at the leader and machines that only pretend: what is said there comes back.
+//! Simulation tests of tunnels between a client at the leader and simulated hosts that echo what they receive.
 
 use futures::StreamExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};

@@ -328,7 +328,7 @@ fn a_new_port_replaces_the_tasks() {
 
 #[test]
 fn an_update_does_not_need_the_leader_that_began_it() {
-    // The brains keep nothing; so it is enough that every decision is made by a new value of each.
+    // The reconcilers keep no state, so it is enough that a new instance of each makes every decision.
     let mut world = World::new(3, 0);
     world.add_service("s", with_update(replicated(6, "v1"), UpdateConfig { parallelism: 2, ..one_by_one() })).unwrap();
     world.ticks(6);

@@ -1,4 +1,4 @@
-//! Tasks that stay with their volumes.
+//! Simulation tests of volume affinity: tasks stay on the node that has their volumes.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! A swarm in one thread: the real control API and the real brains over a store without raft, machines that follow the
-//! real worker's steps, and a clock that is turned by hand. The same calls and the same seed give the same world.
+//! A deterministic swarm in one thread: the real control API and reconcilers over a store without Raft, simulated hosts
+//! that follow the real worker's steps, and a manual clock. The same calls and seed give the same result.
 //!
 //! **Invariant:** after every round no address and no port is given twice, and no task's state has gone back; the world
 //! stops at the first that is.
@@ -118,7 +118,7 @@ pub struct World {
     pub(super) brains: Brains,
 }
 
-/// The brains, with what they remember.
+/// The reconcilers, with their cached state.
 #[derive(Default)]
 pub(super) struct Brains {
     orchestrator: Orchestrator,
@@ -378,7 +378,7 @@ impl World {
         (0..count).for_each(|_| self.tick());
     }
 
-    /// Every brain decides once, and what it decides is committed.
+    /// Every reconciler decides once, and its decision is committed.
     pub fn brains(&mut self) {
         let mut brains = std::mem::take(&mut self.brains);
         for (brain, new) in brains.all().into_iter().zip(Brains::since(self.leads_since_ns).all()) {
@@ -387,7 +387,7 @@ impl World {
         self.brains = brains;
     }
 
-    /// What a brain remembers must not matter: one that has just begun to lead has to decide the same.
+    /// Cached state must not matter: a new reconciler, as on a new leader, has to decide the same.
     fn decide(&mut self, brain: &mut dyn Brain, new: &mut dyn Brain) {
         let (now_ns, chance) = (self.now_ns(), self.chance.clone());
         let before = chance.with(|source| source.clone());

@@ -1,4 +1,4 @@
-//! Joins what is wanted at the same time to transactions that the replicated log can hold.
+//! Batches concurrent changes into transactions that fit in a Raft log entry.
 
 use prost::Message;
 

@@ -1,4 +1,4 @@
-//! Which objects changed lately: who knows an older state need not look through all of the new one.
+//! A bounded log of recently changed objects, so that a reader with an older view need not scan all of the new one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,15 +1,15 @@
-//! When somebody is likely to wait for what follows from a commit: he has changed a service.
+//! Decides when to bypass debouncing: after a service is changed, a user is probably waiting for the result.
 
 use std::time::{Duration, Instant};
 
 use super::View;
 
-/// Of a flood of such changes, one is urgent in so much time.
+/// In a flood of service changes, only one per interval counts as urgent.
 const EACH: Duration = Duration::from_secs(1);
 /// So many in a row are no flood.
 const BURST: u32 = 8;
 
-/// For who collects commits before he acts on them, and should not when somebody waits.
+/// Rate-limited detection of service changes, for code that batches commits but should not keep a user waiting.
 #[derive(Debug, Default)]
 struct Urgency {
     seen: u64,
@@ -30,7 +30,7 @@ impl Urgency {
     }
 }
 
-/// Counts the turns that somebody takes without waiting for more to do: some after a pause, and after what is urgent.
+/// Counts the passes that may run without debouncing: a few after an idle period, and after an urgent change.
 #[derive(Debug)]
 pub(crate) struct Haste {
     turns: usize,

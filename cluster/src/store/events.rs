@@ -1,8 +1,8 @@
-//! What events tell of a committed transaction: the same at every manager, so that who follows them can go on with
-//! another.
+//! Derives swarm events from committed transactions. They are identical on every manager, so a subscriber can resume on
+//! another one.
 //!
-//! Not what keeps the swarm going (addresses, counters, what nodes report within a state), but what a user did, and what
-//! became of it.
+//! Events cover user actions and their results, not internal bookkeeping (addresses, counters, node reports within one
+//! state).
 
 use std::sync::Arc;
 
@@ -64,7 +64,7 @@ impl Told {
     }
 }
 
-/// What is to be told of an object that was `before` and is `now`.
+/// The event, if any, for an object that changed from `before` to `now`.
 pub(super) fn event(id: &ObjectId, before: Option<&Told>, now: Option<&Told>, time_ns: i64) -> Option<SwarmEvent> {
     let is_news = match (before, now) {
         (Some(before), Some(now)) => now.is_news(before),
@@ -91,7 +91,7 @@ pub(super) fn is_of_task(event: &SwarmEvent) -> bool {
     matches!(event.now, Some(ObjectFacts { object: Some(Object::Task(_)), .. }))
 }
 
-/// What is known of a task's past where the events of it are not: that it ran, and what it is now.
+/// Reconstructs a task's history when its events are gone: that it ran, and its current state.
 pub(crate) fn remembered(task: &Arc<Task>) -> Vec<SwarmEvent> {
     let now = Told::Task(task.clone()).facts();
     let in_state = |state: TaskState| {
@@ -111,7 +111,7 @@ pub(crate) fn remembered(task: &Arc<Task>) -> Vec<SwarmEvent> {
     ran.into_iter().chain(state).collect()
 }
 
-/// A service has got there: all of its tasks run as it says, so long after they had to begin.
+/// The event for a service that has converged: all its tasks run as specified, `after_ns` after the change began.
 pub(crate) fn converged(service: &Arc<Service>, time_ns: i64, after_ns: i64) -> SwarmEvent {
     let now = Some(Told::Service(service.clone()).facts());
     SwarmEvent { id: service.id.to_string(), time_ns, before: now.clone(), now, converged_after_ns: Some(after_ns) }
@@ -149,7 +149,7 @@ fn task_facts(task: &Task) -> TaskFacts {
         service_id: task.service_id.to_string(),
         service_name: task.service_annotations.name.clone(),
         node_id: task.node_id.to_string(),
-        // Whoever tells it to somebody looks it up.
+        // Filled in when the event is sent to a client.
         node_name: String::new(),
         image: task.spec.container.image.clone(),
         state: task.state().into(),

@@ -1,5 +1,5 @@
-//! The few services and nodes that a brain looks for in every round. The view keeps them together, so that nobody goes through
-//! all the others.
+//! Secondary indexes of the few services and nodes that reconcilers need in every pass, so that they do not scan all
+//! the others.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::model::{NetworkId, Node, Service};
 pub(crate) enum ServiceGroup {
     /// They are started after others.
     Ordered,
-    /// They are kept even, or somebody has asked for that once.
+    /// They are rebalanced automatically, or a rebalance was requested once.
     Rebalanced,
     /// They follow their load.
     Autoscaled,
@@ -40,11 +40,11 @@ impl ServiceGroup {
 /// What nodes have in common.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeGroup {
-    /// They were let in, and have not come yet.
+    /// They were admitted, but have not connected yet.
     Unseen,
     /// They take no tasks.
     Unavailable,
-    /// Somebody else has VXLAN identifiers there.
+    /// Other software uses VXLAN identifiers on them.
     WithForeignVnis,
 }
 

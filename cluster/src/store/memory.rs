@@ -1,5 +1,4 @@
-//! A store without raft, for tests of the brains, and to try what becomes of a change: one process, nothing on disk, always the
-//! leader.
+//! An in-memory store without Raft, for reconciler tests and dry runs: one process, nothing on disk, always the leader.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -114,7 +113,7 @@ impl Store for MemoryStore {
             return Err(ProposeError::NoQuorum);
         }
         if let Some(earlier) = on_its_way.take() {
-            // Whether it is refused is nobody's business any more.
+            // Its caller has already timed out, so the result is ignored.
             let _ = self.take(&earlier);
         }
         self.take(&transaction)

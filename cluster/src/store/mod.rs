@@ -65,7 +65,7 @@ pub(crate) enum ProposeError {
     Stopped(String),
 }
 
-/// What the brains and the control API see of the replicated store.
+/// The replicated store's interface for the reconcilers and the control API.
 #[async_trait]
 pub(crate) trait Store: Send + Sync + 'static {
     /// The newest committed state on this manager.
@@ -74,7 +74,7 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Signals every newly committed view. A hint: the reader looks at the newest view, none in between is promised.
     fn watch(&self) -> watch::Receiver<Arc<View>>;
 
-    /// How new the parts of the state may be that are written.
+    /// The highest schema level that may be written.
     fn level(&self) -> u32 {
         LEVEL
     }
@@ -89,8 +89,8 @@ pub(crate) trait Store: Send + Sync + 'static {
     }
 }
 
-/// Held from looking at the view to committing by whoever gives out what must be unique. The versions of objects guard
-/// what two change at the same time, and not what two make.
+/// Held from reading the view until the commit by code that allocates unique values. Object versions guard against
+/// concurrent updates, but not against concurrent creations.
 pub(crate) type Turn = Arc<tokio::sync::Mutex<()>>;
 
 /// A create action.

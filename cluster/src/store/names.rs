@@ -1,4 +1,4 @@
-//! Objects that users call by a name: found by it without looking through all others.
+//! Tables of objects with an index by name.
 
 use std::borrow::Borrow;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Reads one view after another, so that a brain looks again only at what has changed.
+//! Diffs successive views, so that a reconciler revisits only what has changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

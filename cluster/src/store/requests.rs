@@ -1,5 +1,5 @@
-//! The requests that have been carried out, as every manager remembers them: one that comes again, because its answer was
-//! lost or late, is answered again and not carried out again.
+//! The replicated idempotency cache of completed requests. A request that is retried because its response was lost or
+//! late gets the same response and is not executed again.
 
 use std::sync::Arc;
 

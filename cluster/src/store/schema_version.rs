@@ -1,9 +1,9 @@
-//! What of the swarm's state every manager knows, while one after the other gets a new release.
+//! The schema level of the swarm's state, which keeps it readable by every manager during a rolling upgrade.
 //!
-//! Who does not know a part of the state stops there, or leaves it out, as the first release does. So a
-//! leader writes nothing that is newer than the level in the cluster object, which is raised once all managers have said
-//! that they know more. Until then what only serves the managers themselves is left out, as an earlier release does without
-//! it, and **everything else that is newer is refused whole**: nobody gets a part of what was asked for.
+//! A manager that meets an unknown part of the state stops there or, in the first release, drops it. So the leader
+//! writes nothing newer than the level in the cluster object, which is raised once all managers have reported a higher
+//! one. Until then, newer fields that only managers use are omitted, as in an earlier release, and **any other newer
+//! change is rejected whole**: a request is never applied in part.
 
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
@@ -15,7 +15,7 @@ use crate::model::{Placement, Task, TaskSpec};
 
 include!(concat!(env!("OUT_DIR"), "/levels.rs"));
 
-/// What nobody has asked for, and may be missing for a while: it is as if an earlier release led.
+/// Fields that no user asked for and that may be missing for a while, as if an earlier release were the leader.
 const SPARED: [&str; 19] = [
     "StoreTransaction.request_id",
     "StoreTransaction.answer",
@@ -81,10 +81,10 @@ pub(crate) fn level_of(view: &View) -> u32 {
     view.cluster().map_or(LEVEL, |cluster| cluster.level.min(LEVEL))
 }
 
-/// Whether everybody knows what these actions write, where the state has that level.
+/// Checks that these actions write only what exists at `level`.
 ///
 /// # Errors
-/// The first part that somebody may not know.
+/// The first field that some manager may not know.
 pub(crate) fn check(level: u32, actions: &[StoreAction]) -> Result<(), NotYet> {
     if level == LEVEL {
         return Ok(());
@@ -105,21 +105,21 @@ pub(crate) fn left_out(spec: &TaskSpec) -> Vec<Option<String>> {
     (0..LEVEL).map(|level| newer(level).or_else(|| options.clone().filter(|_| level == 0))).collect()
 }
 
-/// Whether everybody knows `part`, which has no field of its own by which it could be told, and is there since a level.
+/// Checks that the schema level is at least `since`, for a feature `part` that has no field of its own.
 ///
 /// # Errors
-/// Somebody may not know it.
+/// If some manager may not know it.
 pub(crate) fn check_since(view: &View, since: u32, part: &str) -> Result<(), NotYet> {
     if level_of(view) >= since { Ok(()) } else { Err(NotYet { part: part.to_owned() }) }
 }
 
-/// The transaction as every manager knows it. What comes to nothing is left out: whoever decided it would do so again and
-/// again.
+/// Reduces the transaction to what every manager knows. Updates that become no-ops are dropped, since the reconciler
+/// would propose them again and again.
 ///
 /// # Errors
-/// If somebody may not know a part that matters.
+/// If some manager may not know a field that cannot be omitted.
 pub(crate) fn understood(view: &View, transaction: StoreTransaction) -> Result<StoreTransaction, NotYet> {
-    // Whoever raises the level has asked everybody.
+    // A transaction that raises the level has already checked every manager.
     let raised = transaction.actions.iter().filter_map(|action| match object_of(action)? {
         object::Object::Cluster(cluster) => Some(cluster.level),
         _ => None,

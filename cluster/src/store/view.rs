@@ -59,11 +59,11 @@ pub(crate) enum ApplyError {
     Unknown,
 }
 
-/// So many changes are remembered for those who know an older view.
+/// How many changes are retained for readers with an older view.
 const RECENT_MAX: usize = 1 << 16;
 
-/// So many events are remembered for those who ask what happened, and for who comes from another manager; as many again
-/// of tasks, of which there are far more.
+/// How many events are retained for history queries and for subscribers that resume from another manager. Task events,
+/// which are far more numerous, have the same limit separately.
 const EVENTS_MAX: usize = 2048;
 
 /// All objects of a kind, by id.
@@ -71,13 +71,13 @@ pub(crate) type Table<K, V> = OrdMap<K, Arc<V>>;
 /// The objects that belong to others, by the others' ids.
 type Index<Owner, K, V> = OrdMap<Owner, Table<K, V>>;
 
-/// All objects at one version. Never changed while somebody looks at it. A clone costs nothing, and a change copies only the way
-/// to what it changes: two versions share the rest.
+/// All objects at one version. It never changes while a reader holds it. Cloning is cheap, and a change copies only the
+/// path to what it changes: two versions share the rest.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct View {
     version: u64,
-    /// By so much versions are greater than the indexes of the log. The objects of a swarm that was made out of another
-    /// name versions of that one's log.
+    /// The offset from log indexes to versions. The objects of a swarm that was restored from another refer to versions
+    /// of that one's log.
     base: u64,
     clusters: Table<ClusterId, Cluster>,
     nodes: Table<NodeId, Node>,
@@ -180,7 +180,8 @@ impl View {
         tasks.flat_map(|task| blob_references(&task.spec.container)).map(|(_, reference)| reference)
     }
 
-    /// Has tasks replaced for a version of which they could not be told: how that is done is known of the one in force only.
+    /// Disables in-place updates for secret and config versions that tasks cannot be notified of, so that the tasks are
+    /// replaced. The notification method is known only for the current version.
     pub(crate) fn settle_in_place(&self, container: &mut ContainerSpec) {
         for reference in container.secrets.iter_mut().chain(&mut container.configs) {
             let blob = self.blobs().get(reference.blob_id.as_str());
@@ -189,8 +190,8 @@ impl View {
         }
     }
 
-    /// Has the tasks replaced of a service that gives up its last port in the mesh, and is on internal networks alone: with their
-    /// legs on the mesh's network they would keep their way out.
+    /// Forces task replacement when a service with only internal networks gives up its last ingress port. Its tasks
+    /// would otherwise keep external access through their endpoints on the ingress network.
     pub(crate) fn close_way_out(&self, before: &ServiceSpec, wanted: &mut ServiceSpec) {
         let is_meshed = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
         let is_internal = |id: &str| self.networks().get(id).is_some_and(|network| network.spec.internal);
@@ -318,7 +319,7 @@ impl View {
         self.unassigned.iter().filter_map(|id| self.tasks.get(id)).map(AsRef::as_ref)
     }
 
-    /// Whose the tasks are, also those of a service that is gone.
+    /// The IDs of the services that have tasks, including removed services.
     pub(crate) fn services_of_tasks(&self) -> impl Iterator<Item = &ServiceId> {
         self.tasks_by_service.keys()
     }
@@ -355,14 +356,14 @@ impl View {
             return Ok(());
         }
         if let Some(done) = transaction.also.iter().find(|done| self.requests.answer(&done.id).is_some()) {
-            // Another leader has carried out a part of it: whoever wants the rest decides again.
+            // Another leader has executed part of it: the caller must decide on the rest again.
             return Err(ApplyError::Exists { kind: "request", id: done.id.clone() });
         }
         for action in &transaction.actions {
             self.check(action)?;
         }
         let changed: Vec<ObjectId> = transaction.actions.iter().filter_map(ObjectId::of).collect();
-        // What several have changed together is told once.
+        // An object that several actions change gets one event.
         let before: BTreeMap<&ObjectId, Option<Told>> = changed.iter().map(|id| (id, Told::find(self, id))).collect();
         self.carry_out(&transaction.actions, version, transaction.time_ns);
         let told = before.into_iter().filter_map(|(id, before)| {
@@ -380,8 +381,8 @@ impl View {
         Ok(())
     }
 
-    /// Makes the objects what they will be after these actions, for who decides on what is to be committed with them. Version and
-    /// events stay as they are. What does not fit is left out: the stored state will refuse it.
+    /// Applies these actions speculatively, for deciding on further changes in the same commit. Version and events are
+    /// unchanged. Actions that conflict are skipped: the store will reject them.
     pub(crate) fn foresee(&mut self, actions: &[StoreAction], time_ns: i64) {
         if actions.iter().all(|action| self.check(action).is_ok()) {
             self.carry_out(actions, self.version, time_ns);
@@ -578,13 +579,13 @@ impl View {
         }
     }
 
-    /// Follows a node that was `before` and is `now`.
+    /// Updates the indexes for a node that changed from `before` to `now`.
     fn reindex_node(&mut self, before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) {
         follow(&mut self.nodes_by_network, before, now, |node| &node.id, networks_of);
         follow(&mut self.nodes_by_group, before, now, |node| &node.id, NodeGroup::of);
     }
 
-    /// Follows a task that was `before` and is `now`.
+    /// Updates the indexes for a task that changed from `before` to `now`.
     fn reindex(&mut self, before: Option<&Arc<Task>>, now: Option<&Arc<Task>>) {
         let service = |task: &Arc<Task>| vec![task.service_id.clone()];
         let node = |task: &Arc<Task>| Some(task.node_id.clone()).filter(|node| !node.is_empty()).into_iter().collect();
@@ -610,7 +611,7 @@ fn networks_of(node: &Arc<Node>) -> Vec<NetworkId> {
     node.attachments.iter().map(|attachment| attachment.network_id.clone()).collect()
 }
 
-/// Has the object as it is `now` with all to whom it belongs, and with nobody else.
+/// Files the object under all its current owners in `index`, and removes it from its former ones.
 fn follow<Owner: Ord + Clone, K: Ord + Clone, V>(
     index: &mut Index<Owner, K, V>,
     before: Option<&Arc<V>>,
@@ -651,7 +652,7 @@ fn name(kind: ObjectKind) -> &'static str {
     }
 }
 
-/// What an object is called, and what the system keeps of it.
+/// An object's kind, ID and metadata.
 pub(super) fn key(object: &object::Object) -> (ObjectKind, &str, Option<&Meta>) {
     match object {
         object::Object::Cluster(o) => (ObjectKind::Cluster, &o.id, o.meta.as_ref()),

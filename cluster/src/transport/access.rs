@@ -1,4 +1,5 @@
-//! Which role may call what. One table; what is not in it nobody may call.
+//! The authorization table: which role may call which gRPC method, and which manager handles it. Methods that are not
+//! listed are denied.
 
 use crate::api::NodeRole;
 
@@ -22,12 +23,12 @@ pub(crate) enum Place {
     Leader,
 }
 
-/// Who else may be asked by a user whose own manager does not work.
+/// Whether another manager may serve a user whose own manager does not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StandIn {
-    /// He is told what is wrong with his own.
+    /// No: the user gets the error of the local manager.
     Nobody,
-    /// The method only looks.
+    /// Yes: the method is read-only.
     AnyManager,
 }
 

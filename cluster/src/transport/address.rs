@@ -1,4 +1,5 @@
-//! Addresses as users write them. Names are looked up in the hosts file alone: a static binary has no resolver.
+//! Parses the addresses that users give. Host names are resolved from the hosts file only: a static binary has no
+//! resolver.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 

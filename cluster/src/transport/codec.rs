@@ -1,4 +1,4 @@
-//! Protobuf in gRPC, as `build.rs` has all services use it.
+//! The protobuf codec for gRPC, with small initial buffers. `build.rs` configures all services to use it.
 
 use std::marker::PhantomData;
 

@@ -1,8 +1,8 @@
-//! Places that anybody may take, before it is known who he is.
+//! Limits the number of concurrent unauthenticated clients, by evicting old ones.
 //!
-//! There are so many and no more. Nobody waits for one: when all are taken, a newcomer gets that of whoever has been there
-//! longest, of those who came from the address that holds most. So who floods the port pushes out himself, and whoever
-//! needs a place for a moment only has it for that moment.
+//! The number of permits is fixed and no client waits for one. When all are taken, a new client evicts the oldest
+//! holder from the address that holds the most. So a client that floods the port evicts itself, and one that needs a
+//! permit only briefly still gets it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// All places. Clones are the same ones.
+/// A pool of permits. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct Places {
     taken: Arc<Mutex<Taken>>,
@@ -29,7 +29,7 @@ struct Guest {
     out: CancellationToken,
 }
 
-/// A place, until it is dropped.
+/// A permit, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place {
     number: u64,
@@ -43,7 +43,7 @@ impl Places {
         Self { taken: Arc::default(), max }
     }
 
-    /// Takes one, from somebody else if need be.
+    /// Takes a permit, evicting another holder if none is free.
     pub(crate) fn take(&self, from: IpAddr) -> Place {
         let mut taken = lock(&self.taken);
         if taken.guests.len() >= self.max
@@ -61,7 +61,7 @@ impl Places {
 }
 
 impl Place {
-    /// Returns when somebody else has it.
+    /// Completes when this permit has been evicted.
     pub(crate) fn lost(&self) -> WaitForCancellationFutureOwned {
         self.out.clone().cancelled_owned()
     }

@@ -1,4 +1,4 @@
-//! One request to a server outside of the swarm: HTTP/1.1 over TLS, with a connection of its own.
+//! A minimal HTTPS client for servers outside the swarm: one HTTP/1.1 request per TLS connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// More than that nobody answers who means well.
+/// No legitimate response is larger.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
 /// The host that `uri` names, without the brackets of an IPv6 address.

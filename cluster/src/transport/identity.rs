@@ -1,4 +1,4 @@
-//! Who a node is, as its certificate says: CN = node id, OU = role, O = cluster id.
+//! Node identity from its TLS certificate: CN = node ID, OU = role, O = cluster ID.
 
 use std::net::SocketAddr;
 

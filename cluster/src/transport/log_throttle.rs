@@ -1,5 +1,5 @@
-//! Refusals are told to the log once, and then, while they go on, once a minute with how many there were: who knocks a
-//! thousand times a second must not fill the disk.
+//! Rate-limits log messages about rejected requests: each is logged once, then once a minute with a count, so that a
+//! client that retries a thousand times a second cannot fill the disk.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::env::Clock;
 
-/// The same is not told again before.
+/// Minimum interval between two identical messages.
 const PAUSE: Duration = Duration::from_secs(60);
 /// Different ones that are remembered; what comes beyond them counts as one.
 const KINDS_MAX: usize = 256;
@@ -26,7 +26,7 @@ type Kind = (Option<IpAddr>, String);
 #[derive(Debug)]
 struct Told {
     at: Instant,
-    /// Since then.
+    /// How many were suppressed since then.
     unsaid: u64,
 }
 
@@ -36,7 +36,7 @@ impl Complaints {
         Self { told: Arc::default(), clock }
     }
 
-    /// Whether a refusal is to be told: then how many like it were not since the last one.
+    /// If a rejection should be logged now, returns how many like it were suppressed since the last one.
     pub(crate) fn unsaid(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = self.clock.instant();
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,7 +1,8 @@
-//! A node's way to the managers: any of them will do, for they pass on to the leader what only it can answer.
+//! A node's list of managers, with failover between them. Any manager will do, since they forward leader-only requests
+//! to the leader.
 //!
-//! **Each node asks them in an order of its own**, so that all have an equal share of the nodes, and those that are left one of
-//! the nodes of a manager that is gone.
+//! **Each node tries them in its own order** (rendezvous hashing), so that all managers get an equal share of the
+//! nodes, including the nodes of a manager that is gone.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -40,8 +41,8 @@ impl Managers {
         Self { peers, timing, clock, known: Mutex::new(Known::new(node, known)) }
     }
 
-    /// Where no manager answers at its own address, these are asked, at which a worker has joined: a load balancer or a
-    /// forwarded port may be its only way to them.
+    /// Sets the addresses through which a worker joined, used when no manager answers at its own address. A load
+    /// balancer or forwarded port may be the only route.
     pub(crate) fn or_through(self, detours: Vec<String>) -> Self {
         self.lock().keep_detours(detours);
         self
@@ -77,7 +78,8 @@ impl Managers {
         }
     }
 
-    /// Takes the next manager that answers, beginning with the one in use. Dead ones hold up nobody for long.
+    /// Selects the next manager that responds, starting with the current one. Attempts are staggered, so dead managers
+    /// cause little delay.
     pub(crate) async fn find(&self) {
         let next = self.lock().in_turn();
         let asked = next.into_iter().zip(0..).map(|(addr, turn)| {
@@ -97,8 +99,8 @@ impl Managers {
         }
     }
 
-    /// Whether the first manager in this node's order, another being in use, passes on to the leader what is said in
-    /// `session`. Then it is the one in use.
+    /// Switches back to this node's preferred manager, if another is in use and the preferred one can forward requests
+    /// of `session` to the leader. Returns whether it did.
     pub(crate) async fn returns_to_first(&self, session: &str) -> bool {
         let Some(first) = self.lock().better() else { return false };
         let Ok(channel) = self.peers.channel(&first) else { return false };
@@ -156,7 +158,7 @@ impl Known {
         }
         let used = self.used();
         self.order = managers.iter().map(|manager| manager.addr.clone()).collect();
-        // Who comes or goes changes nothing between the others.
+        // Adding or removing a manager does not reorder the others.
         self.order.sort_by_cached_key(|addr| {
             let mut hasher = DefaultHasher::new();
             (&self.node, addr).hash(&mut hasher);
@@ -187,7 +189,7 @@ impl Known {
         self.detour = self.detours.iter().find(|known| place.is_none() && known.as_str() == addr).cloned();
     }
 
-    /// Goes on to the next; who was in use.
+    /// Moves to the next manager and returns the previous one.
     fn fail(&mut self) -> Option<String> {
         let failed = self.used();
         self.used = (self.used + 1) % self.order.len().max(1);

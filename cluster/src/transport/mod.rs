@@ -1,4 +1,4 @@
-//! Between machines: TCP with TLS, both sides showing a certificate of the swarm's own CA, gRPC inside.
+//! The transport between hosts: gRPC over mutual TLS, with certificates from the swarm's own CA.
 //!
 //! **Every request has a [`Caller`] taken from its certificate and is authorised by one table (`access`) before
 //! any service sees it.** Only the calls which a node makes to get its first certificate need none.
@@ -35,13 +35,13 @@ use skep_common::ErrorKind;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-/// What one call has on its way that nobody has read yet: whoever is slow fills this, and not the connection.
+/// The HTTP/2 flow control window of one call. A slow reader fills this, not the connection's window.
 const CALL_WINDOW: u32 = 256 << 10;
 /// The same of all calls on a connection. One reader of logs leaves a call unread for each task or node, and a manager passes
 /// those of all its nodes on together: once this is full, no call on the connection gets on.
 const CONNECTION_WINDOW: u32 = 1024 * CALL_WINDOW;
-/// What the kernel takes beyond what it can send at once. Heartbeats and signs of life wait behind it, and by itself it takes what
-/// a slow link needs many seconds for.
+/// Limit of unsent data in the kernel (`TCP_NOTSENT_LOWAT`). Heartbeats and keepalives queue behind that data, and by
+/// default it can take many seconds to drain on a slow link.
 const UNSENT_BYTES_MAX: u32 = 32 << 10;
 
 /// Has small messages leave soon, also beside large ones. A connection works without it.

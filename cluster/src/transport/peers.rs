@@ -1,4 +1,5 @@
-//! Connections to managers, and to single nodes, by address, made when first used and again when they break.
+//! The pool of gRPC connections to managers and single nodes, by address. They are opened on first use and reopened
+//! when they break.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,8 +24,8 @@ use crate::env::Clock;
 use crate::model::NodeId;
 use crate::timing::Timing;
 
-/// What a connection to a node carries is large. Each frame, and each read, is a turn through the kernel; HTTP/2 and TLS would
-/// take one for 16 and for 4 KiB.
+/// Frame and read size for node connections, which carry bulk data. Each frame and each read costs a system call; by
+/// default HTTP/2 makes one per 16 KiB and TLS one per 4 KiB.
 const BULK_BYTES: u32 = 256 << 10;
 /// Several of those are on their way for each call.
 const BULK_WINDOW: u32 = 4 * BULK_BYTES;
@@ -38,14 +39,14 @@ pub(crate) enum Lane {
     Output,
     /// Raft's heartbeats, while a large entry fills the connection for calls.
     Heartbeats,
-    /// Somebody sits in front of it: it has a connection to itself, which nobody else fills.
+    /// For an interactive user: a dedicated connection that no other call can fill.
     Alone,
 }
 
 /// Makes the connection to an address.
 type Connect = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
 
-/// An address that leads to this machine from elsewhere only, and the one that is called in its place.
+/// An address that reaches this host only from outside, and the address to connect to instead.
 type Shortcut = (SocketAddr, SocketAddr);
 
 /// One multiplexed connection for each address and purpose.
@@ -89,7 +90,7 @@ impl Peers {
     /// The connection to the manager at `addr`. It is made by its first request, whose error tells if it cannot be.
     ///
     /// # Errors
-    /// If the address is none.
+    /// If the address is invalid.
     pub fn channel(&self, addr: &str) -> Result<Channel, WireError> {
         self.lane(addr, Lane::Calls)
     }
@@ -97,7 +98,7 @@ impl Peers {
     /// As [`Peers::channel`], for one purpose; a new one each time for [`Lane::Alone`].
     ///
     /// # Errors
-    /// If the address is none.
+    /// If the address is invalid.
     pub(crate) fn lane(&self, addr: &str, lane: Lane) -> Result<Channel, WireError> {
         if lane == Lane::Alone {
             return (self.connect)(addr);
@@ -131,7 +132,7 @@ pub(crate) async fn is_answered(channel: Channel) -> bool {
 /// A connection with a fixed configuration: for what a node does before it has a certificate.
 ///
 /// # Errors
-/// If the address is none.
+/// If the address is invalid.
 pub fn channel_with(
     addr: &str,
     timing: Timing,
@@ -141,7 +142,8 @@ pub fn channel_with(
     lazy(addr, timing, clock.clone(), move |target| (target, config.clone()))
 }
 
-/// `way` says anew for each connection where `addr` is called, and how.
+/// A channel that connects on first use. `way` chooses the target address and TLS configuration for each connection
+/// attempt.
 fn lazy(
     addr: &str,
     timing: Timing,
@@ -198,7 +200,7 @@ fn endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, WireError> {
         .keep_alive_while_idle(true))
 }
 
-/// Only `name` is believed to be there. At least so many bytes are asked of the kernel `at_once`.
+/// Connects with TLS, accepting only a certificate for `name`. `at_once` is the minimum read size in bytes.
 async fn connect(
     target: SocketAddr,
     config: Arc<ClientConfig>,

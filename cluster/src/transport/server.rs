@@ -1,4 +1,5 @@
-//! The manager's listening port: accepts TCP, shakes hands in TLS, and hands the connection with its peer to gRPC.
+//! The manager's TCP listener: accepts connections, performs the TLS handshake, and passes each connection with its
+//! peer's identity to gRPC.
 //!
 //! A connection that is not TLS, or whose certificate is not of this swarm, ends here with a logged reason.
 
@@ -42,13 +43,13 @@ const ANONYMOUS_MAX: usize = 512;
 /// Requests under way on one connection. A manager passes on the sessions of all nodes that it serves, three streams for each.
 const STREAMS_MAX: u32 = 8192;
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
-/// Octets in a TCP segment between nodes: what fits into 1,280, the least MTU of IPv6. Where a tunnel drops larger packets without
-/// a word, a node would count as ready and never hear of its tasks, or wait in vain for their images.
+/// The TCP maximum segment size between nodes, chosen to fit the minimum IPv6 MTU of 1,280. If a tunnel silently
+/// dropped larger packets, a node would count as ready but never receive its tasks or their images.
 const SEGMENT_MAX: u32 = 1220;
 /// What requests under way get to end when the server stops; then their connections are cut.
 const DRAIN: Duration = Duration::from_millis(500);
 
-/// What a connection by itself tells of the machine at its other end.
+/// What a connection reveals about the liveness of the remote host.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Line(Arc<Heard>);
 
@@ -82,8 +83,7 @@ impl Line {
         self.0.hung_up.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the other end has closed it. Then its machine was reached until then, as the silence of one that is lost
-    /// says of nobody.
+    /// Whether the peer has closed it. That proves its host was reachable until then, which silence does not.
     pub(crate) fn has_hung_up(&self) -> bool {
         self.0.hung_up.load(Ordering::Relaxed)
     }
@@ -224,7 +224,7 @@ where
     result
 }
 
-/// What each connection has to get through.
+/// The TLS settings and timeouts for accepting connections.
 #[derive(Debug, Clone)]
 struct Entrance {
     tls: Arc<Tls>,
@@ -242,7 +242,7 @@ async fn accept_loop(
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (handshakes, anonymous) = (Places::new(HANDSHAKES_MAX), Places::new(ANONYMOUS_MAX));
     let complaints = Complaints::new(entrance.clock.clone());
-    // Aborted with this loop: nobody is left to take the connections.
+    // Aborted with this loop, since the connections would no longer be served.
     let mut handshaking = JoinSet::new();
     loop {
         let Ok(permit) = connections.clone().acquire_owned().await else { return };
@@ -287,8 +287,9 @@ async fn accept_loop(
 
 /// Returns when the certificate with which a connection began would not be let in any more: its root was dropped.
 ///
-/// Nodes keep their connections when they get other certificates, so that a worker's has expired is no reason: all would be cut at
-/// once. That a manager's has is one, as raft knows of a removed manager only until then.
+/// Nodes keep their connections when their certificates are renewed, so an expired worker certificate does not end one:
+/// all would be cut at once. An expired manager certificate does, since Raft remembers a removed manager only until
+/// then.
 async fn distrusted(tls: &Tls, chain: &[CertificateDer<'static>], is_manager: bool, clock: &dyn Clock) {
     let (mut credentials, began) = (tls.watch(), clock.now());
     while credentials.borrow_and_update().accept(chain, if is_manager { clock.now() } else { began }) {

@@ -30,7 +30,7 @@ pub struct Credentials {
     pub server: Arc<ServerConfig>,
     /// For connections that we make.
     pub client: Arc<ClientConfig>,
-    /// Who is let in.
+    /// Verifies client certificates.
     nodes: Arc<dyn ClientCertVerifier>,
 }
 
@@ -110,7 +110,7 @@ pub fn pinned_client(root: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientCo
     Ok(finished(client(clock)?.with_webpki_verifier(verifier).with_no_client_auth()))
 }
 
-/// A client which trusts whoever answers: only to fetch the root certificate, which is then compared with the join
+/// A client that trusts any server. It is used only to fetch the root certificate, which is compared with the join
 /// token's digest before anything is sent.
 ///
 /// # Errors
@@ -176,13 +176,13 @@ fn vouches(nodes: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>], now: Sy
     nodes.verify_client_cert(first, others, UnixTime::since_unix_epoch(now)).map(drop)
 }
 
-/// Lets in whom `roots` vouch for, and who shows no certificate.
+/// Accepts clients with a certificate that chains to `roots`, and clients without a certificate.
 fn nodes_of(roots: Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, WireError> {
     let nodes = WebPkiClientVerifier::builder_with_provider(roots, provider()).allow_unauthenticated();
     nodes.build().map_err(no_verifier)
 }
 
-/// Trusts whom `roots` vouch for.
+/// Accepts servers with a certificate that chains to `roots`.
 fn managers_of(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, WireError> {
     WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(no_verifier)
 }

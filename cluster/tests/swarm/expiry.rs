@@ -1,4 +1,4 @@
-//! Certificates that end while nobody renews them.
+//! Tests of certificates that expire without being renewed.
 
 use std::time::Duration;
 

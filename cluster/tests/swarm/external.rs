@@ -1,4 +1,4 @@
-//! Certificates that somebody outside of the swarm signs (`--external-ca`).
+//! Tests of certificates signed by an external certificate authority (`--external-ca`).
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};

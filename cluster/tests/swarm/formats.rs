@@ -1,4 +1,4 @@
-//! What earlier releases have written can be read, and what they say is understood.
+//! Backward compatibility tests: the files and messages of earlier releases can still be read.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Managers whose keys are sealed on disk (`--autolock`).
+//! Tests of managers whose keys are encrypted on disk (`--autolock`).
 
 use futures::TryStreamExt;
 use skep_cluster::api::{

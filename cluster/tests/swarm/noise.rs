@@ -1,4 +1,5 @@
-//! What is no message, no frame or no TLS at all: it is refused and told once, and keeps nobody else from being served.
+//! Tests of malformed messages, frames and non-TLS input: each is rejected and logged once, and other clients are still
+//! served.
 
 use bytes::Bytes;
 use http_body_util::Full;

@@ -1,4 +1,4 @@
-//! The way back: from a lost majority, to another address, out of a swarm that does not let go.
+//! Disaster recovery tests: a lost quorum, a changed address, and a forced leave.
 
 use futures::TryStreamExt;
 use skep_cluster::api::{
@@ -130,7 +130,7 @@ async fn a_saved_state_makes_the_swarm_anew_on_another_machine() {
         ..InitRequest::default()
     };
     let refused = two.client().await.init(restored(backup::new_key())).await.unwrap_err();
-    assert!(refused.message().contains("sealed with another key"), "{refused}");
+    assert!(refused.message().contains("encrypted with another key"), "{refused}");
     two.client().await.init(restored(key)).await.unwrap();
     let found = two.service("web").await.unwrap();
     assert_eq!((found.id, found.spec), (made.id, made.spec));

@@ -1,4 +1,4 @@
-//! Who is not let in, and how that is said.
+//! Tests of which callers are rejected, and with what errors.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -329,7 +329,7 @@ async fn a_join_token_with_limits_lets_in_so_many_and_so_long() {
         (Ok(_), Err(refused)) | (Err(refused), Ok(_)) => refused,
         both => panic!("{both:?}"),
     };
-    assert!(refused.message().starts_with("the join token has been used as often as it may be: "), "{refused}");
+    assert!(refused.message().starts_with("the join token has reached its use limit: "), "{refused}");
     let left = if one.info().await.node_id.is_empty() { one } else { two };
     left.join(&hour.token, &manager).await.unwrap();
     let late = TestNode::start("w3");

@@ -1,4 +1,4 @@
-//! Another root certificate for a swarm that works.
+//! Tests of root CA rotation in a running swarm.
 
 use std::sync::Arc;
 

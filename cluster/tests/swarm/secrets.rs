@@ -1,4 +1,4 @@
-//! Secrets and configs on their way to the tasks.
+//! Tests of the delivery of secrets and configs to tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! A swarm of one.
+//! Tests of a single-node swarm.
 
 use skep_cluster::api::{
     Annotations, BlobKind, ClusterSpec, CreateBlobRequest, CreateServiceRequest, GetBlobRequest, GetServiceRequest,

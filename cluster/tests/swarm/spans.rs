@@ -1,4 +1,4 @@
-//! What is said in the log, and of whom: a task can be followed by its id, and a request by what was asked and by whom.
+//! Tests of log spans: a task can be traced by its ID, and a request by its method and caller.
 
 use std::io::Write;
 use std::sync::{Arc, LazyLock, Mutex};

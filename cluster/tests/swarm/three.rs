@@ -1,4 +1,4 @@
-//! Three managers: one may fail. Five: two may.
+//! Fault tolerance tests: three managers survive one failure, and five survive two.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The files that hold credentials, and how entries in them are named.
+//! Looks up registry credentials in Docker's `config.json` and the containers tools' `auth.json`.
 //!
 //! Order: REGISTRY_AUTH_FILE, docker's config.json, then auth.json in XDG_RUNTIME_DIR (or /run/containers)
 //! and in ~/.config/containers. The first file that knows the registry counts; in a file, the entry
@@ -27,7 +27,7 @@ pub(super) const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CredentialFiles {
     paths: Vec<PathBuf>,
-    /// Where the programs are that files name.
+    /// The directories to search for credential helpers.
     program_directories: Vec<PathBuf>,
 }
 
@@ -36,7 +36,7 @@ pub struct CredentialFiles {
 pub struct StoredCredentials {
     /// The credentials, if there are any.
     pub credentials: Option<Credentials>,
-    /// Why there may be some all the same: a program that is to have them does not answer.
+    /// The error of a credential helper that failed, and that may have credentials nevertheless.
     pub trouble: Option<String>,
 }
 
@@ -68,7 +68,7 @@ impl CredentialFiles {
         CredentialFiles { paths, program_directories: Vec::new() }
     }
 
-    /// Those of a user, and the programs that he can run.
+    /// A user's credential files, and the credential helpers in that user's `PATH`.
     #[must_use]
     pub fn for_environment(environment: &Environment) -> CredentialFiles {
         let program_directories = environment.program_directories.clone();
@@ -88,7 +88,7 @@ impl CredentialFiles {
                 trouble.get_or_insert_with(|| chain_of(&error));
                 None
             });
-            // The file may have what was kept before it named a program.
+            // The file may still have credentials from before it named a helper.
             let credentials = match kept {
                 Some(credentials) => Some(credentials),
                 None => file.credentials(registry, repository)?,
@@ -100,9 +100,9 @@ impl CredentialFiles {
         Ok(StoredCredentials { credentials: None, trouble })
     }
 
-    /// All that the files have, and what programs keep for some registries, as one file for whoever does not ask each program that
-    /// docker asks. Those of other registries are still named in it.
-    /// `None` where no file names a program for any of the registries.
+    /// Merges the files' entries and the helpers' credentials for `registries` into one JSON file, for tools that do
+    /// not query every helper that Docker does. Helpers for other registries are still named in it. `None` if no file
+    /// names a helper for any of the registries.
     ///
     /// # Errors
     /// As [`CredentialFiles::find`].
@@ -122,7 +122,7 @@ impl CredentialFiles {
         for registry in &elsewhere {
             let found = self.find(registry, "")?;
             if let Some(trouble) = found.trouble {
-                tracing::warn!(registry, trouble, "asked without credentials");
+                tracing::warn!(registry, trouble, "the credential helper failed: continuing without credentials");
             }
             known.extend(found.credentials.map(|credentials| (registry.as_str(), credentials)));
         }

@@ -1,7 +1,7 @@
-//! Programs that keep credentials for docker: `docker-credential-NAME`, by docker's protocol.
+//! The client for Docker credential helpers (`docker-credential-NAME`).
 //!
-//! What is to be done is their argument, whom it is about comes over the standard input, and what they know goes to the standard
-//! output. What they say to their user goes past us.
+//! The action is the helper's argument, the server or account goes to its standard input, and the result comes on its
+//! standard output. Its prompts go directly to the user.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -26,13 +26,13 @@ const NOTHING_KEPT: &str = "credentials not found in native keychain";
 /// The name of the user whose secret is a token.
 const TOKEN_USER: &str = "<token>";
 
-/// One of them, and where it is looked for.
+/// A credential helper, and the directories to search for it.
 pub(super) struct Helper<'a> {
     pub(super) name: &'a str,
     pub(super) directories: &'a [PathBuf],
 }
 
-/// What they are told, and tell.
+/// The JSON message of the helper protocol.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Account {
@@ -46,8 +46,8 @@ impl Helper<'_> {
     /// What it keeps for a server.
     pub(super) fn get(&self, server: &str) -> Result<Option<Credentials>, AuthError> {
         let Some(answer) = self.ask("get", server.as_bytes())? else { return Ok(None) };
-        // What is wrong with it may have the secret in it.
-        let malformed = |_| self.failed("get", io::Error::other("it answers with something else"));
+        // The parse error is dropped, since it may contain the secret.
+        let malformed = |_| self.failed("get", io::Error::other("its output is not valid credentials JSON"));
         let Account { username, secret, .. } = serde_json::from_str(&answer).map_err(malformed)?;
         Ok(Some(match username.as_str() {
             TOKEN_USER => Credentials { identity_token: Some(secret), ..Credentials::default() },
@@ -55,7 +55,7 @@ impl Helper<'_> {
         }))
     }
 
-    /// Has it keep a user and his password for a server.
+    /// Stores a user name and password for a server.
     pub(super) fn store(&self, server: &str, username: &str, password: &str) -> Result<(), AuthError> {
         let account = Account { server: server.into(), username: username.into(), secret: password.into() };
         let account = serde_json::to_vec(&account).map_err(|error| self.failed("store", error.into()))?;
@@ -168,7 +168,7 @@ exit 1
 
         for (name, words) in [
             ("broken", "docker-credential-broken cannot get credentials: exit status: 3: no keyring"),
-            ("odd", "docker-credential-odd cannot get credentials: it answers with something else"),
+            ("odd", "docker-credential-odd cannot get credentials: its output is not valid credentials JSON"),
             ("missing", "docker-credential-missing cannot get credentials: it is not in PATH"),
             ("../kept", "docker-credential-../kept cannot get credentials: this is not the name of a program"),
         ] {

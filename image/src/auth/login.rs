@@ -1,4 +1,5 @@
-//! Checking credentials with a registry, and keeping them in docker's file, or by the program that this names.
+//! Registry login and logout: verifies credentials with a registry, and stores them in Docker's `config.json` or in the
+//! credential helper that it names.
 //!
 //! The file is shared with docker: what else is in it stays as it is.
 

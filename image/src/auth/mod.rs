@@ -1,7 +1,7 @@
-//! Who to be at a registry: credentials as docker and the containers tools keep them.
+//! Registry authentication: credentials as Docker and the containers tools store them.
 //!
-//! Where a file names a program that keeps them (`credsStore`, `credHelpers`), that is asked first. One that fails stops no
-//! pull, as most images are there for everybody; the error of a refused pull says so.
+//! If a file names a credential helper (`credsStore`, `credHelpers`), that is queried first. A failing helper does not
+//! stop a pull, since most images are public; if the pull is denied, its error mentions the helper's failure.
 
 mod files;
 mod helper;

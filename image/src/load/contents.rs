@@ -1,7 +1,7 @@
-//! What an archive of images holds: documents in memory, layers unpacked already.
+//! Reads the files of an image archive in one pass: documents into memory, layers unpacked into a staging directory.
 //!
-//! Its files come in any order, from a pipe, and which of them belong to an image is told last. So each that is an
-//! archive itself is staged as it passes by; what no image turns out to need goes with the work directory.
+//! The files arrive from a pipe in any order, and the index that assigns them to images may come last. So every file
+//! that is itself an archive is staged as it is read; whatever no image needs is removed with the work directory.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, Read};
@@ -33,7 +33,7 @@ pub(super) fn digest_in(name: &str) -> Option<Digest> {
     name.trim_start_matches("./").strip_prefix(BLOBS)?.replacen('/', ":", 1).parse().ok()
 }
 
-/// Refuses what is called by another digest than it has. A link can put any file into the place of a blob.
+/// Rejects a file whose digest differs from the one in its name. A link can put any file in a blob's place.
 fn check(name: &str, digest_like: impl FnOnce(&Digest) -> Digest) -> Result<(), LoadError> {
     match digest_in(name).map(|claimed| (claimed, digest_like(&claimed))) {
         Some((claimed, actual)) if claimed != actual => Err(LoadError::WrongDigest { name: name.to_owned(), actual }),
@@ -46,7 +46,7 @@ enum Content {
     Document(Vec<u8>),
     Layer(Layer),
     Link(String),
-    /// It is damaged or cannot be unpacked, which matters only to who needs it.
+    /// It is damaged or cannot be unpacked, which is an error only if an image needs it.
     Refused(LoadError),
 }
 
@@ -66,7 +66,7 @@ pub(super) struct Contents {
     documents_bytes: usize,
 }
 
-/// Who reads an archive.
+/// The state of reading one archive.
 pub(super) struct Reader<'a> {
     pub(super) store: &'a ImageStore,
     pub(super) work: &'a Work,

@@ -1,4 +1,4 @@
-//! Why files of this machine did not become an image.
+//! Errors of loading an image from an archive, or of building one from local layers.
 
 use std::io;
 

@@ -104,7 +104,7 @@ pub fn load(
     candidates.into_iter().map(|candidate| enter(store, &work, &held, candidate)).collect()
 }
 
-/// Gives what belongs to an image its place, and then the image its names.
+/// Moves an image's layers and blobs into the store, then tags the image.
 fn enter(store: &ImageStore, work: &Work, held: &Holds, image: Candidate) -> Result<Loaded, LoadError> {
     let id = image.id;
     let manifests = image.manifests.iter().map(|(digest, _)| *digest);
@@ -163,12 +163,12 @@ impl Search<'_> {
         let bytes = self.contents.document(INDEX)?;
         let index = Manifest::parse(&Digest::of(&bytes), &bytes).map_err(LoadError::Manifest)?;
         let Manifest::Index(entries) = index else {
-            return Err(LoadError::NoImage { reason: "its index.json is no index" });
+            return Err(LoadError::NoImage { reason: "its index.json is not an image index" });
         };
         let wanted = self.wanted(&entries);
         if wanted.is_empty() {
             return Err(match entries.is_empty() {
-                true => LoadError::NoImage { reason: "its index.json lists none" },
+                true => LoadError::NoImage { reason: "its index.json lists no manifests" },
                 false => self.no_platform(entries.iter()),
             });
         }
@@ -253,7 +253,7 @@ impl Search<'_> {
         }
         match found.is_empty() {
             false => Ok(found),
-            true => Err(LoadError::NoImage { reason: "its manifest.json lists none" }),
+            true => Err(LoadError::NoImage { reason: "its manifest.json lists no images" }),
         }
     }
 
@@ -291,7 +291,7 @@ fn name_of(entry: &Descriptor) -> Option<Reference> {
     name.parse().ok().filter(|name: &Reference| name.digest().is_none())
 }
 
-/// What says how an image was built is listed beside it, for a platform that nobody knows.
+/// Whether the entry is an image. Build attestations are listed next to images, with the OS `unknown`.
 fn is_image(entry: &Descriptor) -> bool {
     entry.platform.as_ref().is_none_or(|platform| platform.os != "unknown")
 }

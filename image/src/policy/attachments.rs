@@ -1,4 +1,5 @@
-//! Which registries have signatures beside their images: `registries.d`, containers-registries.d(5).
+//! Reads `registries.d` (containers-registries.d(5)) to find which registries store sigstore signatures next to their
+//! images.
 //!
 //! Only `use-sigstore-attachments` counts. A `lookaside` holds signatures by GPG, which are not checked.
 

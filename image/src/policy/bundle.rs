@@ -1,5 +1,5 @@
-//! Signatures as cosign makes them from release 3 on ("bundles"): of a manifest, or of a statement about its digest (in-toto, in an
-//! envelope by DSSE). They name no image.
+//! Parses sigstore bundles, the signature format of cosign 3 and later. A bundle signs a manifest, or an in-toto
+//! statement about its digest in a DSSE envelope. It names no image.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

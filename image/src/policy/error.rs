@@ -1,4 +1,4 @@
-//! Why an image may not be pulled, or why nobody knows whether it may.
+//! Signature policy errors: an image is not allowed, or the policy cannot be evaluated.
 
 use std::io;
 use std::path::PathBuf;
@@ -43,7 +43,7 @@ pub enum PolicyError {
         /// What is wrong with it.
         reason: String,
     },
-    /// Nobody may pull it.
+    /// The policy rejects the image unconditionally.
     #[error("{reference} may not be pulled: the signature policy {path} rejects it (in {place})")]
     Rejected {
         /// As the user wrote it.
@@ -69,7 +69,7 @@ pub enum PolicyError {
         /// What it wants.
         demand: String,
     },
-    /// It has to be signed, and nobody looks for signatures.
+    /// It has to be signed, but signature lookup is not enabled for its registry.
     #[error(
         "{reference} has to be signed, but signatures are not looked for: write 'use-sigstore-attachments: true' for {place} \
          into a file of /etc/containers/registries.d"

@@ -1,4 +1,4 @@
-//! As what an image has to be signed (`signedIdentity`).
+//! The `signedIdentity` rules of a signature policy: which image name a signature must contain.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -22,7 +22,7 @@ pub(super) enum SignedIdentity {
     },
     /// Any of this repository.
     ExactRepository { docker_repository: Reference },
-    /// As `MatchRepoDigestOrExact`, with another beginning.
+    /// As `MatchRepoDigestOrExact`, after replacing a prefix of the name.
     RemapIdentity {
         #[serde(deserialize_with = "beginning")]
         prefix: String,
@@ -35,7 +35,7 @@ impl SignedIdentity {
     /// Whether an image may be signed as `signed`.
     pub(super) fn accepts(&self, image: &Reference, signed: &str) -> bool {
         let Ok(reference) = signed.parse::<Reference>() else { return false };
-        // Who signs a repository says nothing of a tag, not even of `latest`.
+        // A signature of only a repository covers no tag, not even `latest`.
         let is_whole = Reference::repository(signed).is_none();
         let is = |expected: &Reference| is_whole && *expected == reference;
         let is_in = |expected: &Reference| expected.name() == reference.name();
@@ -77,7 +77,7 @@ fn beginning<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Er
     let below = format!("{text}/a/b");
     match below.parse::<Reference>() {
         Ok(reference) if reference.name() == below => Ok(text),
-        _ => Err(D::Error::custom(format!("{text:?} is no beginning of a full name such as docker.io/library"))),
+        _ => Err(D::Error::custom(format!("{text:?} is not a prefix of a full name such as docker.io/library"))),
     }
 }
 
@@ -132,9 +132,9 @@ mod tests {
             (json!({"type": "matchExact", "more": 1}), "unknown field"),
             (json!({"type": "exactReference", "dockerReference": "a.io/app"}), "neither a tag nor a digest"),
             (json!({"type": "exactRepository", "dockerRepository": "A"}), "lowercase"),
-            (prefix(""), "no beginning"),
-            (prefix("busybox"), "no beginning"),
-            (prefix("a.io/app:1"), "no beginning"),
+            (prefix(""), "not a prefix"),
+            (prefix("busybox"), "not a prefix"),
+            (prefix("a.io/app:1"), "not a prefix"),
         ] {
             let error = serde_json::from_value::<SignedIdentity>(odd.clone()).unwrap_err().to_string();
             assert!(error.contains(words), "{odd}: {error}");

@@ -9,7 +9,7 @@ use x509_parser::oid_registry::{
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// A public key, for each way in which its owner may sign.
+/// A public key, with a verifier for each signature algorithm that it may be used with.
 #[derive(Debug)]
 pub(super) struct Key(Vec<UnparsedPublicKey<Vec<u8>>>);
 

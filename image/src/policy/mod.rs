@@ -1,4 +1,5 @@
-//! Which images may be pulled, as podman and skopeo know it: containers-policy.json(5), containers-registries.d(5).
+//! The signature policy that decides which images may be pulled, compatible with podman and skopeo:
+//! containers-policy.json(5), containers-registries.d(5).
 //!
 //! ```text
 //! policy.json ─► requirement, identity ─► Demands ─► may it be pulled?

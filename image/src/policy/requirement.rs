@@ -1,5 +1,5 @@
-//! What `policy.json` says. Whatever is not understood is an error, wherever it stands: it may have been meant to keep
-//! somebody out.
+//! Parses `policy.json`. Anything that is not understood is an error, wherever it appears: it may have been meant as a
+//! restriction.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +26,7 @@ pub(super) struct Policy {
     transports: Option<Unique<Unique<Requirements>>>,
 }
 
-/// What has to be fulfilled, all of it. There is at least one, so that nobody accepts everything without saying so.
+/// Requirements that must all be met. There is at least one, so that accepting everything has to be explicit.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "Vec<Requirement>")]
 struct Requirements(Vec<Requirement>);
@@ -40,7 +40,7 @@ enum Requirement {
     SigstoreSigned(Box<Signed>),
 }
 
-/// Who has to have signed, and as what.
+/// The keys that must have signed, and the required identity.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "WireSigned")]
 struct Signed {
@@ -165,7 +165,7 @@ impl TryFrom<WireSigned> for Signed {
     }
 }
 
-/// A map in which no key comes twice: of two rules for one thing, nobody knows which was meant.
+/// A map that rejects duplicate keys, since two rules for one scope are ambiguous.
 #[derive(Debug)]
 struct Unique<V>(BTreeMap<String, V>);
 

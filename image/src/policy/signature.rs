@@ -1,5 +1,5 @@
-//! Whether an image is signed as it has to be. What podman signs, and cosign before release 3, is a text that names the image
-//! ("simple signing").
+//! Verifies an image's signatures against the policy. podman, and cosign before release 3, sign a payload that names
+//! the image ("simple signing").
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -37,11 +37,11 @@ pub(crate) struct Demands {
     pub(super) signers: Vec<Signer>,
 }
 
-/// Who has any of these keys.
+/// A required signer, identified by any of these keys.
 #[derive(Debug)]
 pub(super) struct Signer {
     pub(super) keys: Vec<Key>,
-    /// As what; if that is not said, as the image's own name where the signature has one.
+    /// The required identity. By default, the image's own name if the signature has one.
     pub(super) identity: Option<SignedIdentity>,
 }
 
@@ -110,7 +110,7 @@ impl Signer {
     /// Whether it has signed the image; the error says what it is instead.
     fn check(&self, image: &Reference, digests: &[Digest], signature: &Signature) -> Result<(), String> {
         let bytes = STANDARD.decode(&signature.signature).unwrap_or_default();
-        // Before that, anybody may have written the text.
+        // Verify first: until then the payload is untrusted.
         if !self.keys.iter().any(|key| key.has_signed(&signature.payload, &bytes)) {
             return Err("it is signed with another key".to_owned());
         }
@@ -131,7 +131,8 @@ impl Signer {
 }
 
 impl Signed {
-    /// Reads what was signed by somebody who is trusted: a text or a statement that names digests, or a manifest with one of these.
+    /// Parses a verified payload: a simple-signing text or a statement that names digests, or a manifest that has one
+    /// of `digests`.
     fn read(payload: &[u8], digests: &[Digest]) -> Result<Signed, String> {
         if let Some(stated) = bundle::stated(payload) {
             return Ok(Signed { digests: stated?, name: None });

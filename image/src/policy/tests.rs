@@ -1,4 +1,4 @@
-//! What a policy lets pass, from the text of its file to a signature.
+//! Tests of the signature policy, from parsing its file to verifying a signature.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::error::Error as _;

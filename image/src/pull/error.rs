@@ -110,7 +110,7 @@ impl PullError {
             PullError::Layer { source, .. } => source.kind(),
             PullError::NoPlatform { .. } => ErrorKind::NotFound,
             PullError::NestedTooDeep { .. } => ErrorKind::NotSupported,
-            // Whoever pushed the image has to push another.
+            // The image itself is broken and must be pushed again.
             PullError::LayerCount { .. } | PullError::WrongDiffId { .. } => ErrorKind::BadArgument,
             PullError::Interrupted { .. } => ErrorKind::Unavailable,
         }

@@ -1,4 +1,4 @@
-//! One layer: fetched, from a neighbour or the registry, and unpacked while it arrives (see [`crate::stage`]).
+//! Pulls one layer from a peer or the registry, and unpacks it while it downloads (see [`crate::stage`]).
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -39,8 +39,8 @@ pub(super) struct LayerTask<'a> {
 
 impl LayerTask<'_> {
     pub(super) async fn run(self, slots: &Semaphore) -> Result<(), PullError> {
-        // The lock before the slot: who waits for another process's lock holds no slot, and who holds a
-        // slot waits for no lock, so that two pulls never wait for each other in a circle.
+        // Take the lock before the slot: a task that waits for another process's lock holds no slot, and one that holds
+        // a slot waits for no lock, so two pulls cannot deadlock.
         let Some(lock) = self.lock().await? else {
             self.tell(LayerEvent::AlreadyExists);
             return Ok(());
@@ -71,7 +71,7 @@ impl LayerTask<'_> {
         self.progress.layer(&self.blob.digest, event);
     }
 
-    /// Waits for the layer's lock; `None` if someone else has completed the layer.
+    /// Waits for the layer's lock; `None` if another pull has completed the layer.
     async fn lock(&self) -> Result<Option<FileLock>, PullError> {
         let mut told = false;
         loop {
@@ -125,7 +125,7 @@ impl LayerTask<'_> {
         self.unpack(Received { receiver, piece: Bytes::new() }, Some(self.copy()), download).await
     }
 
-    /// Where the blob is kept until it is known to be what it has to be.
+    /// Where the blob is stored until its digest is verified.
     fn copy(&self) -> PathBuf {
         self.work.path().join(format!("blob-{}", self.number))
     }
@@ -179,7 +179,7 @@ impl LayerTask<'_> {
         written.map_err(|error| self.explain(error, host))
     }
 
-    /// The threads do not know whose layer they refuse.
+    /// Adds the layer's digest and source, which the unpacking threads do not know, to their error.
     fn explain(&self, error: StageError, host: String) -> PullError {
         let digest = self.blob.digest;
         match error {

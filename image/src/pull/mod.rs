@@ -86,7 +86,7 @@ impl Sources {
         Self { neighbours, repository, registry_was_needed: AtomicBool::new(false) }
     }
 
-    /// Whether the layers can be had again near by.
+    /// Whether all layers can be fetched again from peers.
     fn are_near(&self) -> bool {
         !self.neighbours.all().is_empty() && !self.registry_was_needed.load(Ordering::Relaxed)
     }
@@ -107,8 +107,8 @@ struct Outline {
 ///
 /// Dropping the future stops the pull; what it left is removed by itself or by the next pull.
 ///
-/// What neighbours have given is not waited for to reach the disk: whoever names some calls [`ImageStore::settle`] afterwards,
-/// when there is time. A power cut before that costs another pull.
+/// Data from peers is not synced to disk: a caller that passes peers calls [`ImageStore::settle`] later, when there is
+/// time. A power cut before that costs another pull.
 ///
 /// # Errors
 /// See [`PullError`]; its text names what went wrong and the remedy.
@@ -153,7 +153,7 @@ pub async fn pull(
             (false, true) => store.commit_fresh(&id, record, &names),
             (false, false) => store.commit_image(&id, record, &names),
         };
-        // Until then it protects what nobody names.
+        // Until the commit, it keeps the unreferenced blobs and layers from being removed.
         drop(work);
         committed
     })
@@ -326,7 +326,7 @@ fn choose<'a>(
     }
     // So it is with lists of signatures.
     if entries.iter().all(|entry| entry.platform.is_none()) {
-        return Err(no_image(index, "nothing that it lists is for a platform".to_owned()));
+        return Err(no_image(index, "none of its entries has a platform".to_owned()));
     }
     const SHOWN_MAX: usize = 12;
     let offered: BTreeSet<String> =

@@ -1,4 +1,4 @@
-//! How to pull: for which platform, as whom, from where, and how patiently.
+//! Pull options: platform, credentials, registries, signature policy, peers and timeouts.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::registry::{Credentials, RegistrySettings, Repository};
 pub struct PullOptions {
     /// Which image of an index to take.
     pub platform: Platform,
-    /// Who to be, instead of what the files say. Not sent to mirrors.
+    /// Credentials to use instead of the stored ones. Not sent to mirrors.
     pub credentials: Option<Credentials>,
     /// As `credentials`, but for the very registry that an image is named after: where `registries.conf` sends its name
     /// elsewhere, that place does not get them.
@@ -32,7 +32,7 @@ pub struct PullOptions {
     pub settings: RegistrySettings,
     /// How many layers are fetched and unpacked at once; at least one.
     pub parallel_layers: usize,
-    /// Whom to ask before the registry for what is named by its digest, the best first.
+    /// Peers to try before the registry for content that is named by digest, the best first.
     pub neighbours: Vec<Arc<dyn Neighbour>>,
 }
 
@@ -82,7 +82,7 @@ impl PullOptions {
         let mut found: Vec<(Endpoint, Option<Credentials>)> = Vec::with_capacity(endpoints.len());
         let mut hint = None;
         for endpoint in &endpoints {
-            // By another scheme it is the same place: whoever keeps its credentials is not asked twice.
+            // Endpoints that differ only by scheme share credentials, so the helper is not queried twice.
             let is_same = |other: &Endpoint| Endpoint { scheme: endpoint.scheme, ..other.clone() } == *endpoint;
             if let Some((_, credentials)) = found.iter().find(|(other, _)| is_same(other)) {
                 let credentials = credentials.clone();
@@ -124,7 +124,7 @@ impl PullOptions {
         }
     }
 
-    /// What is kept for a place. What is kept for the name that was rewritten to it is not for it.
+    /// The stored credentials of an endpoint. Those of a name that was rewritten to it are not used.
     async fn stored(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
         let (files, registry, repository) =
             (self.credential_files.clone(), endpoint.registry.clone(), endpoint.repository.clone());

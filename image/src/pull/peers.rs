@@ -1,7 +1,7 @@
-//! Others than registries who may have what an image consists of, and are asked first.
+//! Peer-to-peer image sources, which are tried before the registry.
 //!
-//! They are believed as little as a registry is: what they send is verified by its digest. **Whoever lies, stalls or leaves
-//! costs time, and once only**: the same pull asks him no more.
+//! A peer is trusted as little as a registry: what it sends is verified by digest. **A peer that sends bad data, stalls
+//! or disconnects only costs time, and only once**: the same pull does not use it again.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,21 +19,21 @@ use crate::digest::Digest;
 use crate::manifest::Descriptor;
 use crate::registry::RegistryError;
 
-/// What errors call him; they are seen in the log alone.
+/// The host name in errors about a peer. They appear only in the log.
 const HOST: &str = "a neighbour";
-/// He may take so long for a blob, beside what its size takes: he may have to wait for it himself.
+/// Time allowed for a blob in addition to its transfer time: the peer may still be downloading it.
 const WAIT: Duration = Duration::from_secs(60);
-/// Bytes in a second. Whoever gets on more slowly is no help.
+/// Minimum transfer rate. A slower peer is of no use.
 const SLOWEST: u64 = 1 << 20;
 
-/// Somebody who may have an image.
+/// A peer that may have an image.
 pub trait Neighbour: Debug + Send + Sync {
     /// A blob as it comes from there. It ends with an error where it is not whole, **and where nothing has come for too
     /// long**. Empty pieces say that it is being waited for.
     fn blob(&self, digest: &Digest) -> BoxStream<'static, io::Result<Bytes>>;
 }
 
-/// Those whom one pull asks.
+/// The peers of one pull.
 #[derive(Debug, Default)]
 pub(super) struct Neighbours(Vec<Asked>);
 
@@ -74,14 +74,14 @@ impl Neighbours {
 }
 
 impl Asked {
-    /// Whether he has failed this pull before.
+    /// Whether the peer has already failed during this pull.
     pub(super) fn is_given_up(&self) -> bool {
         self.given_up.load(Ordering::Relaxed)
     }
 
-    /// Asks him no more.
+    /// Excludes the peer from the rest of this pull.
     pub(super) fn give_up(&self, error: &RegistryError) {
-        tracing::debug!(neighbour = ?self.neighbour, %error, "asked no more");
+        tracing::debug!(neighbour = ?self.neighbour, %error, "the peer failed and is not used again in this pull");
         self.given_up.store(true, Ordering::Relaxed);
     }
 
@@ -100,7 +100,7 @@ impl Asked {
         }
     }
 
-    /// Streams a blob into a channel; the receiver verifies the digest. Returns who sent it.
+    /// Streams a blob into a channel; the receiver verifies the digest. Returns the source's name for errors.
     ///
     /// If the receiver goes away, this stops without an error: the receiver has one.
     pub(super) async fn stream(
@@ -126,7 +126,7 @@ impl Asked {
                 break;
             }
             progress(received);
-            // An empty piece would be the end to whoever reads.
+            // The reader would take an empty chunk for the end.
             if !piece.is_empty() && sender.send(piece).await.is_err() || received == blob.size {
                 return Ok(HOST.to_owned());
             }
@@ -135,7 +135,7 @@ impl Asked {
     }
 }
 
-/// Ends what takes too long altogether, however often somebody says that it gets on: he may be waiting for this very pull.
+/// Applies an overall timeout that keepalives do not extend: the peer may be waiting for this very pull.
 async fn in_time<T>(bytes: u64, work: impl Future<Output = Result<T, RegistryError>>) -> Result<T, RegistryError> {
     let limit = WAIT + Duration::from_secs(bytes / SLOWEST);
     timeout(limit, work).await.unwrap_or_else(|_| Err(broken(io::ErrorKind::TimedOut.into())))

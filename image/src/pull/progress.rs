@@ -1,4 +1,4 @@
-//! How a pull, a push or a load tells what it is doing. The command line draws it; libraries pass [`NoProgress`].
+//! Progress reporting for pull, push and load. The command line displays it; libraries pass [`NoProgress`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -93,7 +93,7 @@ impl LayerEvent {
     }
 }
 
-/// Waits for something, and tells meanwhile how far it has come.
+/// Awaits `work`, and meanwhile calls `tell` periodically when the counter `come` has changed.
 pub(crate) async fn telling<T>(work: impl Future<Output = T>, come: &AtomicU64, tell: impl Fn(u64)) -> T {
     tokio::pin!(work);
     let mut ticks = interval(PROGRESS_PERIOD);
@@ -113,7 +113,7 @@ pub(crate) async fn telling<T>(work: impl Future<Output = T>, come: &AtomicU64, 
     }
 }
 
-/// Tells no one.
+/// Discards all progress events.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoProgress;
 

@@ -1,4 +1,4 @@
-//! Whether an image has the signatures that the policy demands: they are beside it at its registry, as cosign puts them there.
+//! Fetches an image's cosign signatures from its registry, and verifies them against the signature policy.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ const BUNDLE_MEDIA_TYPE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
 /// As what bundles are listed. Where cosign keeps the list, it names their configuration, which is empty.
 const LISTED_AS: [&str; 2] = [BUNDLE_MEDIA_TYPE, "application/vnd.oci.empty.v1+json"];
 const PAYLOAD_BYTES_MAX: u64 = 64 << 10;
-/// Of what else refers to an image, there may be much.
+/// Limit of bundles examined, since an image may have many referrers.
 const BUNDLES_MAX: usize = 50;
 
 /// What an index or an artifact lists.
@@ -97,7 +97,7 @@ async fn bundled(repository: &Repository, digest: &Digest, manifest: &[u8]) -> R
     let is_bundle = |entry: &Entry| entry.artifact_type.as_deref().is_some_and(|kind| LISTED_AS.contains(&kind));
     let mut referring = listed(repository, Target::Referrers(digest)).await?.manifests;
     if !referring.iter().any(is_bundle) {
-        // Where the registry does not keep the list, whoever signs does.
+        // Without the registry's referrers API, the signer maintains the list under a tag.
         let tag = format!("{}-{}", digest.algorithm(), digest.hex());
         referring = listed(repository, Target::Tag(&tag)).await?.manifests;
     }
@@ -106,7 +106,7 @@ async fn bundled(repository: &Repository, digest: &Digest, manifest: &[u8]) -> R
     let manifest: Arc<[u8]> = manifest.into();
     for entry in referring.into_iter().filter(is_bundle).take(BUNDLES_MAX) {
         let bundle = listed(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
-        // What is larger says more than that an image is signed; what is of another kind, something else.
+        // A larger bundle is an attestation rather than a plain signature, and other media types are not bundles.
         let is_meant = |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;
         let Some(bundle) = bundle.filter(is_meant) else { continue };
         let blob = Descriptor::plain(&bundle.media_type, bundle.digest, bundle.size);

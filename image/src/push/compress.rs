@@ -1,4 +1,4 @@
-//! What is kept as a plain archive is compressed once, before it leaves for a registry, and kept so from then on.
+//! Compresses uncompressed layers with gzip before a push. The store keeps the compressed blob from then on.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};

@@ -1,4 +1,4 @@
-//! Pushing: an image that is here, to its registry.
+//! Pushes a local image to its registry.
 //!
 //! ```text
 //! image ─► manifest ─► for each blob, several at once: is it there? ─► mount it, or send it ─► the manifest, last
@@ -27,7 +27,7 @@ use crate::reference::Reference;
 use crate::registry::{Place, Receiver, RegistryError, Upload};
 use crate::store::{Holds, ImageRecord, ImageStore, Work};
 
-/// How many repositories a registry is asked to take one blob from.
+/// Maximum number of repositories to try for a cross-repository mount of one blob.
 const SOURCES_MAX: usize = 2;
 
 /// What a push did.
@@ -78,7 +78,7 @@ pub async fn push(
     parcels.iter().filter_map(|parcel| parcel.shown).for_each(|shown| progress.layer(&shown, LayerEvent::Preparing));
     let alone;
     let receiver = match repository.receiver().await {
-        // Whoever may write here may not be allowed to read there, and some registries refuse the one with the other.
+        // An account that may push here may lack read access to the mount sources, and some registries then deny both.
         Err(RegistryError::PushDenied { .. }) if !sources.is_empty() => {
             parcels.iter_mut().for_each(|parcel| parcel.sources.clear());
             alone = options.repository(reference).await.map_err(PushError::Options)?.for_push(&[]);
@@ -167,7 +167,9 @@ impl Push<'_> {
                 }
                 // It goes on as an upload like any other.
                 Ok(Upload::At(at)) => place = Some(at),
-                Err(error) => tracing::debug!(%error, blob = %parcel.blob.digest, %from, "blob is sent, not mounted"),
+                Err(error) => {
+                    tracing::debug!(%error, blob = %parcel.blob.digest, %from, "cannot mount the blob: uploading it instead")
+                }
             }
         }
         let timeouts = &self.options.settings.timeouts;
@@ -183,7 +185,7 @@ impl Push<'_> {
                 Ok(()) => break,
                 Err(error) if error.is_retryable() && attempt < timeouts.attempts => {
                     let wait = timeouts.back_off(attempt);
-                    tracing::debug!(%error, blob = %parcel.blob.digest, ?wait, "blob is sent again");
+                    tracing::debug!(%error, blob = %parcel.blob.digest, ?wait, "retrying the blob upload");
                     tell(LayerEvent::Retrying { seconds: wait.as_secs() });
                     sleep(wait).await;
                 }

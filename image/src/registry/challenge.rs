@@ -1,4 +1,4 @@
-//! What a registry asks for with `WWW-Authenticate` (RFC 9110, 11.6.1; distribution `token.md`). Pure.
+//! Parses a registry's `WWW-Authenticate` challenges (RFC 9110, 11.6.1; distribution `token.md`). Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 pub(super) enum Challenge {
     /// Send user and password with each request.
     Basic,
-    /// Get a token there first.
+    /// Fetch a bearer token from `realm` first.
     Bearer { realm: String, service: Option<String>, scope: Option<String> },
 }
 
-/// All challenges of all headers that are understood.
+/// Parses all headers and returns the challenges with a supported scheme.
 pub(super) fn parse<'a>(headers: impl Iterator<Item = &'a str>) -> Vec<Challenge> {
     headers.flat_map(parse_header).collect()
 }

@@ -1,4 +1,4 @@
-//! What can go wrong between here and a registry, in docker's words where it has some.
+//! Errors of registry requests, with Docker's messages where Docker has one.
 
 use std::error::Error as StdError;
 use std::io;
@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::digest::Digest;
 
-/// What a timeout waited for, if there was no connection yet.
+/// The `waiting` value of a timeout that occurred before a connection was established.
 pub(super) const CONNECTING: &str = "connecting";
 
 /// A failed request to a registry.
@@ -75,7 +75,7 @@ pub enum RegistryError {
         /// What it said, with a leading separator.
         detail: String,
     },
-    /// It asks to come back later, and that is too late.
+    /// The registry is rate limiting, and its retry delay is too long to wait for.
     #[error(
         "registry {host} refuses more requests for now (toomanyrequests{detail}): try again in {seconds} s, or log in"
     )]
@@ -127,7 +127,7 @@ pub enum RegistryError {
         /// What the registry said.
         detail: String,
     },
-    /// It sends clients somewhere they must not go.
+    /// The registry redirects to a forbidden location.
     #[error("registry {host} redirects to {location}, which is refused: {reason}")]
     Redirect {
         /// Name and port.
@@ -137,7 +137,7 @@ pub enum RegistryError {
         /// Why not.
         reason: &'static str,
     },
-    /// It wants to be logged in to in a way that is not supported or not safe.
+    /// The registry requires an unsupported or unsafe authentication method.
     #[error("cannot log in to registry {host}: {reason}")]
     Challenge {
         /// Name and port.
@@ -145,7 +145,7 @@ pub enum RegistryError {
         /// What is wrong.
         reason: String,
     },
-    /// It sent more than such a document may have.
+    /// The response exceeds the size limit for this kind of document.
     #[error("registry {host} sent a {what} of more than {bytes_max} bytes, which is refused")]
     TooLarge {
         /// Name and port.
@@ -179,7 +179,7 @@ pub enum RegistryError {
         /// What came or was announced, in bytes.
         received: u64,
     },
-    /// It ended a blob too early, again and again.
+    /// The blob was truncated on repeated attempts.
     #[error("registry {host} sent blob {digest} truncated: expected {expected} bytes, received {received}")]
     Truncated {
         /// Name and port.
@@ -245,7 +245,7 @@ impl RegistryError {
         }
     }
 
-    /// Whether the registry answered, and answering by another scheme would not differ.
+    /// Whether the registry responded, so that trying the other URL scheme would not help.
     pub(super) fn is_answer(&self) -> bool {
         !matches!(
             self,
@@ -260,7 +260,7 @@ impl RegistryError {
         )
     }
 
-    /// How much a reader learns from it, to choose among the errors of several endpoints.
+    /// Ranks how informative the error is, to choose among the errors of several endpoints.
     pub(super) fn weight(&self) -> u8 {
         match self {
             RegistryError::NotTls { .. } => 0,
@@ -270,7 +270,8 @@ impl RegistryError {
         }
     }
 
-    /// The same error with text appended. One without room for text is about what a single endpoint sent, and stays as it is.
+    /// Appends text to the error. Variants without a text field describe the response of a single endpoint and are
+    /// returned unchanged.
     pub(super) fn with_suffix(mut self, suffix: &str) -> RegistryError {
         match &mut self {
             RegistryError::Refused { host } => {
@@ -341,12 +342,12 @@ impl RegistryError {
     }
 }
 
-/// Whether a server that answers so may answer otherwise later. What it has not implemented (501), it will not have then.
+/// Whether an HTTP status may be transient. 501 (Not Implemented) is permanent.
 pub(super) fn may_pass(status: u16) -> bool {
     matches!(status, 408 | 429) || (status >= 500 && status != 501)
 }
 
-/// The TLS library's error in one that carries it: errors inside of I/O errors are not among their sources.
+/// Finds a wrapped rustls error. An error inside an `io::Error` is not in its `source()` chain.
 fn find_tls<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
     let mut current = error;
     loop {

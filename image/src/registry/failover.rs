@@ -1,4 +1,4 @@
-//! Tries a repository's endpoints in turn, and remembers for later requests which of them work.
+//! Failover between a repository's endpoints: tries them in order and remembers their health for later requests.
 
 use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ pub(super) enum Health {
     Unreachable,
 }
 
-/// One request's way through the endpoints.
+/// The failover state of one request.
 pub(super) struct Failover<'a> {
     repository: &'a Repository,
     /// Indexes of the endpoints that are left, the next one last.

@@ -1,4 +1,4 @@
-//! The registry protocol (distribution-spec), as much of it as pulling and pushing need.
+//! Registry client: the parts of the OCI distribution-spec that pull and push need.
 //!
 //! Requests are sent with reqwest, and oci-client supplies the document types. `tests/registry/oci_client.rs` shows why its
 //! `Client` is not used.
@@ -43,7 +43,7 @@ use failover::{Failover, Health};
 use transport::{Answer, Refusal};
 
 const DIGEST_HEADER: &str = "docker-content-digest";
-/// A connection that breaks again and again is given up after so many, even if each brings a little.
+/// Maximum attempts for one blob download, even if each attempt makes some progress.
 const BLOB_ATTEMPTS_MAX: u32 = 50;
 
 /// One repository and all the endpoints that may have it.
@@ -52,13 +52,13 @@ pub(crate) struct Repository {
     transports: Vec<Transport>,
     /// For each of `transports`.
     health: Mutex<Vec<Health>>,
-    /// Why credentials may be missing, for the error of a refusal.
+    /// Why credentials may be missing; appended to access-denied errors.
     hint: Option<String>,
-    /// What the user may want to know although it was overcome.
+    /// Failures that were recovered from but may interest the user.
     notes: Mutex<Vec<String>>,
 }
 
-/// A tag or a digest within a repository, or the list of what refers to one.
+/// A tag or a digest within a repository, or the referrers list of a digest.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Target<'a> {
     Tag(&'a str),
@@ -66,14 +66,14 @@ pub(crate) enum Target<'a> {
     Referrers(&'a Digest),
 }
 
-/// What happens to a blob's download, for whoever shows it.
+/// A progress event of a blob download.
 pub(crate) enum BlobEvent {
     Received(u64),
     Retrying(Duration),
 }
 
 impl Repository {
-    /// The places for a reference. No connection is made yet.
+    /// Sets up the endpoints for a reference. Does not connect yet.
     pub(crate) fn new(
         reference: &Reference,
         endpoints: Vec<Endpoint>,
@@ -90,13 +90,14 @@ impl Repository {
         Ok(Repository { reference: reference.clone(), transports, health, hint, notes: Mutex::default() })
     }
 
-    /// The digest that a tag stands for, without fetching it; `None` if the registry does not say, as some do not know HEAD.
+    /// Resolves a tag to its digest without fetching the manifest; `None` if the registry does not report it, as some
+    /// lack HEAD support.
     pub(crate) async fn head(&self, target: Target<'_>) -> Result<Option<Digest>, RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
             let path = manifest_path(transport, target);
             let result = match self.request(transport, Method::HEAD, &path, &accept(), Some(target)).await {
-                // GET tells whether there is really nothing, and in the registry's own words.
+                // A GET confirms that it is missing and returns the error message of the registry.
                 Err(
                     RegistryError::Status { status: 405 | 501, .. }
                     | RegistryError::ManifestUnknown { .. }
@@ -187,10 +188,11 @@ impl Repository {
         Ok(bytes)
     }
 
-    /// Streams a blob into a channel. A broken connection is taken up where it broke, elsewhere if need
-    /// be. Not more than the blob's size is sent; the receiver verifies the digest. Returns who sent it.
+    /// Streams a blob into a channel. After a broken connection the download resumes at the same offset, from another
+    /// endpoint if needed. At most the blob's size is sent; the receiver verifies the digest. Returns the host that
+    /// served it.
     ///
-    /// If the receiver goes away, this stops without an error: the receiver has one.
+    /// If the receiver is dropped, this returns without an error: the receiver reports its own.
     pub(crate) async fn stream_blob(
         &self,
         blob: &Descriptor,
@@ -240,7 +242,7 @@ impl Repository {
         }
     }
 
-    /// One connection's worth of a blob.
+    /// Downloads as much of a blob as one connection delivers.
     async fn blob_part<F: FnMut(BlobEvent)>(
         &self,
         transport: &Transport,
@@ -267,7 +269,7 @@ impl Repository {
             received,
         };
         if start > offset {
-            let (host, reason) = (transport.host(), "it sent another part than was asked for".into());
+            let (host, reason) = (transport.host(), "it sent a different byte range than requested".into());
             return Err(RegistryError::Broken { host, reason });
         }
         if let Some(length) = response.content_length()
@@ -275,7 +277,7 @@ impl Repository {
         {
             return Err(wrong(start.saturating_add(length)));
         }
-        // A server that does not know ranges begins anew: what is here already is passed over.
+        // A server without range support restarts at offset 0: skip the bytes already received.
         let mut skip = offset - start;
         let mut pace = Pace::default();
         while let Some(mut piece) = transport.piece(&mut response, &mut pace).await? {
@@ -302,7 +304,7 @@ impl Repository {
         Ok(())
     }
 
-    /// Asks one place after the other, until one has it.
+    /// Sends the request to each endpoint in turn until one succeeds.
     async fn ask(
         &self,
         method: Method,
@@ -320,7 +322,7 @@ impl Repository {
         Err(failover.into_error())
     }
 
-    /// One request to one endpoint, with refusals in Docker's words.
+    /// Sends one request to one endpoint and maps error responses to Docker's messages.
     async fn request(
         &self,
         transport: &Transport,
@@ -344,14 +346,14 @@ impl Repository {
         }
     }
 
-    /// What was noted since this was called last.
+    /// Returns and clears the notes recorded since the last call.
     pub(crate) fn take_notes(&self) -> Vec<String> {
         std::mem::take(&mut self.notes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn nowhere(&self) -> RegistryError {
         let host = self.reference.domain().to_owned();
-        RegistryError::Unreachable { host, reason: "no place is configured for it".into() }
+        RegistryError::Unreachable { host, reason: "no endpoint is configured for it".into() }
     }
 
     fn denied(&self, detail: String) -> RegistryError {
@@ -362,7 +364,7 @@ impl Repository {
         RegistryError::Denied { name: self.reference.familiar_name(), detail }
     }
 
-    /// Docker's words for a refusal.
+    /// Maps an error response to Docker's error message.
     fn explain(&self, transport: &Transport, refusal: Refusal, target: Option<Target<'_>>) -> RegistryError {
         let detail =
             |default: &str| if refusal.detail.is_empty() { default.to_owned() } else { refusal.detail.clone() };
@@ -415,11 +417,11 @@ pub(crate) async fn check_login(
             break;
         }
     }
-    let nowhere = || RegistryError::Unreachable { host: String::new(), reason: "no place is configured".into() };
+    let nowhere = || RegistryError::Unreachable { host: String::new(), reason: "no endpoint is configured".into() };
     Err(last.unwrap_or_else(nowhere))
 }
 
-/// The error that says more; of equals the later one, as mirrors are asked before the real place.
+/// Returns the more informative error; on a tie the later one, as mirrors are tried before the upstream registry.
 fn better(previous: Option<RegistryError>, error: RegistryError) -> RegistryError {
     match previous {
         Some(previous) if previous.weight() > error.weight() => previous,
@@ -444,7 +446,7 @@ fn blob_path(transport: &Transport, digest: &Digest) -> String {
     format!("{}/blobs/{digest}", transport.endpoint.repository)
 }
 
-/// Where a partial answer begins: `Content-Range: bytes 100-199/200`.
+/// The start offset of a partial response: `Content-Range: bytes 100-199/200`.
 fn range_start(response: &Response) -> u64 {
     if response.status() != reqwest::StatusCode::PARTIAL_CONTENT {
         return 0;

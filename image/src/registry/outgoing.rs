@@ -1,4 +1,4 @@
-//! What is sent with a request: bytes in memory, or a part of a file, which is read again for each attempt.
+//! Replayable request bodies: bytes in memory, or a file range that is read again for each attempt.
 
 use std::io::SeekFrom;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ const PIECE_BYTES: u64 = 256 << 10;
 #[derive(Debug, Clone)]
 pub(super) struct Outgoing {
     content: Content,
-    /// How much has left, in bytes.
+    /// Bytes sent so far.
     sent: Arc<AtomicU64>,
 }
 
@@ -33,7 +33,7 @@ impl Outgoing {
         Outgoing { content: Content::Memory(bytes.into()), sent: Arc::default() }
     }
 
-    /// `sent` begins at `start`, and so tells how much of the file has left.
+    /// `sent` starts at `start`, so it tracks how much of the whole file has been sent.
     pub(super) fn part(path: PathBuf, start: u64, length: u64, sent: Arc<AtomicU64>) -> Outgoing {
         Outgoing { content: Content::File { path, start, length }, sent }
     }

@@ -1,4 +1,4 @@
-//! Decides which redirects and token servers a registry may name.
+//! Validates a registry's redirect targets and token server URLs, against SSRF and TLS downgrades.
 
 use std::net::IpAddr;
 
@@ -6,18 +6,18 @@ use reqwest::Url;
 
 use super::resolver;
 
-/// A redirect never leads into this machine or to its cloud's services. It leads from https to http only for content that
-/// `is_verified` by its digest: registries keep blobs in object stores without TLS.
+/// A redirect must not point to this host or to a cloud metadata service. It may go from https to http only for content
+/// that `is_verified` by its digest: registries keep blobs in object stores without TLS.
 pub(super) fn check_redirect(from: &Url, to: &Url, is_verified: bool) -> Result<(), &'static str> {
     match (from.scheme(), to.scheme()) {
-        ("https", "http") if !is_verified => return Err("it gives up encryption"),
+        ("https", "http") if !is_verified => return Err("it downgrades https to http"),
         (_, "http" | "https") => {}
-        _ => return Err("it is not reached by http"),
+        _ => return Err("it is not an http or https URL"),
     }
     check_place(from, to)
 }
 
-/// Whether a place may name another one, by a redirect or as its token server.
+/// Checks that `from` may refer the client to `to`, by a redirect or as its token server.
 pub(super) fn check_place(from: &Url, to: &Url) -> Result<(), &'static str> {
     if !to.username().is_empty() || to.password().is_some() {
         return Err("it contains credentials");
@@ -34,12 +34,12 @@ pub(super) fn check_place(from: &Url, to: &Url) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// The address in place of a name.
+/// The URL's host, if it is an IP literal.
 pub(super) fn address_in(url: &Url) -> Option<IpAddr> {
     url.host_str()?.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
 
-/// Whether an address as it is written is inside. Where names lead is for the resolver to see.
+/// Whether the URL's host is literally an internal address. The resolver checks what DNS names resolve to.
 fn is_internal(url: &Url) -> bool {
     let Some(host) = url.host_str() else { return true };
     match address_in(url) {

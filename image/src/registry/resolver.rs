@@ -1,4 +1,4 @@
-//! Names to addresses, without the C library.
+//! A DNS stub resolver that does not use libc.
 //!
 //! A static binary must not call `getaddrinfo`: it loads NSS modules at run time. This asks `/etc/hosts`
 //! and then the name servers of `/etc/resolv.conf`, over UDP and, for truncated answers, TCP (RFC 1035).
@@ -27,7 +27,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const AAAA_TIMEOUT: Duration = Duration::from_secs(1);
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
-/// Resolves names with the files of this machine.
+/// Resolves names with this host's `/etc/hosts` and `/etc/resolv.conf`.
 #[derive(Debug, Clone)]
 pub struct Resolver {
     hosts: PathBuf,
@@ -35,23 +35,23 @@ pub struct Resolver {
     reach: Reach,
 }
 
-/// How far a name may lead, by who gave it.
+/// Which addresses a name may resolve to, depending on where the name came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// The user did: anywhere.
+    /// From the user: any address.
     Anywhere,
-    /// Somebody on this machine did: anywhere but to the services of its cloud.
+    /// From a server on this host: any address except cloud metadata services.
     Machine,
-    /// Somebody else did: not into this machine either.
+    /// From a remote server: neither metadata services nor this host.
     Outside,
 }
 
 impl Reach {
-    /// Of what an answer names that came from this address. Where else the name of its sender leads proves nothing: the
-    /// sender's own name server says that, and may say something else each time.
+    /// The scope for names in a response from this peer address. The other addresses of the sender's name prove
+    /// nothing: the sender's own name server supplies them and can change them on each query (DNS rebinding).
     pub(super) fn of_answer_from(address: Option<SocketAddr>) -> Reach {
         match address.map(|address| address.ip()) {
-            // The user has sent us there, and it may name itself.
+            // The user chose this address, and the server may refer to itself.
             Some(address) if is_of_the_cloud(address) => Reach::Anywhere,
             Some(address) if is_internal(address) => Reach::Machine,
             _ => Reach::Outside,
@@ -89,15 +89,15 @@ impl Resolve for Resolver {
     }
 }
 
-/// The addresses of a host, by the files of this machine and its name servers.
+/// Resolves a host name with `/etc/hosts` and the configured name servers.
 ///
 /// # Errors
-/// Why it has none that is known.
+/// Returns the reason if no address is found.
 pub async fn addresses_of(name: &str) -> Result<Vec<IpAddr>, String> {
     Resolver::default().lookup(name).await.map_err(|error| error.to_string())
 }
 
-/// As [`addresses_of`], for code that is not async. It waits on a thread of its own, so that whoever calls may be in any runtime.
+/// Blocking version of [`addresses_of`]. It runs on a separate thread, so the caller may be inside any async runtime.
 ///
 /// # Errors
 /// As [`addresses_of`].
@@ -107,19 +107,19 @@ pub fn addresses_of_now(name: &str) -> Result<Vec<IpAddr>, String> {
         runtime.map_err(|error| error.to_string())?.block_on(addresses_of(name))
     };
     let done = std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, look_up).ok()?.join().ok());
-    done.unwrap_or_else(|| Err(format!("cannot look {name} up")))
+    done.unwrap_or_else(|| Err(format!("cannot resolve {name}")))
 }
 
 type LookupError = Box<dyn StdError + Send + Sync>;
 
-/// Whether an address is this machine's alone, or that of services next to it.
+/// Whether an address is loopback, unspecified, link-local or a cloud metadata address.
 pub(super) fn is_internal(address: IpAddr) -> bool {
     let address = address.to_canonical();
     address.is_loopback() || address.is_unspecified() || is_of_the_cloud(address)
 }
 
-/// Whether a machine in a cloud learns there who it is and what it may do: link-local addresses, and those of Amazon (IPv6),
-/// Alibaba, Azure and Oracle that are not.
+/// Whether an address may be a cloud metadata service: link-local addresses, and the non-link-local ones of Amazon
+/// (IPv6), Alibaba, Azure and Oracle.
 pub(super) fn is_of_the_cloud(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
@@ -133,7 +133,7 @@ pub(super) fn is_of_the_cloud(address: IpAddr) -> bool {
 }
 
 impl Resolver {
-    /// One for names that lead no farther than this.
+    /// A resolver that returns only addresses within `reach`.
     pub(super) fn within(reach: Reach) -> Resolver {
         Resolver { hosts: "/etc/hosts".into(), configuration: "/etc/resolv.conf".into(), reach }
     }
@@ -159,7 +159,7 @@ impl Resolver {
             match ask(&servers, &candidate).await {
                 Ok(addresses) if !addresses.is_empty() => return Ok(addresses),
                 Ok(_) => {}
-                Err(error) => last = format!("cannot look {name} up: {error}").into(),
+                Err(error) => last = format!("cannot resolve {name}: {error}").into(),
             }
         }
         Err(last)
@@ -178,7 +178,7 @@ fn addresses_in_hosts(hosts: &str, name: &str) -> Vec<IpAddr> {
     found
 }
 
-/// All addresses of a name, IPv4 first. None is an answer too.
+/// Queries all addresses of a name, IPv4 first. An empty result is not an error.
 async fn ask(servers: &[SocketAddr], name: &str) -> io::Result<Vec<IpAddr>> {
     let (four, six) = (pin!(query(servers, name, RecordType::A)), pin!(query(servers, name, RecordType::AAAA)));
     let (four, six) = match select(four, six).await {
@@ -236,7 +236,7 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> io::R
         ResponseCode::NoError | ResponseCode::NXDomain => {}
         code => return Err(io::Error::other(format!("answered {code}"))),
     }
-    // Aliases come with what they lead to: a recursive server follows them.
+    // A recursive server follows CNAMEs and includes the target records.
     let addresses: BTreeSet<IpAddr> = answer
         .answers
         .iter()
@@ -266,7 +266,7 @@ async fn over_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query) ->
         let mut buffer = [0; DATAGRAM_BYTES_MAX];
         loop {
             let length = socket.recv(&mut buffer).await?;
-            // What does not answer the question may be forged: the real answer may still come.
+            // A response that does not match the query may be forged: keep waiting for the real one.
             if let Ok(answer) = Message::from_vec(&buffer[..length])
                 && check(&answer, id, query).is_ok()
             {
@@ -289,7 +289,11 @@ async fn over_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Message> {
 
 fn check(answer: &Message, id: u16, query: &Query) -> io::Result<()> {
     let asked = answer.queries.first().is_some_and(|asked| asked == query);
-    if answer.metadata.id == id && asked { Ok(()) } else { Err(io::Error::other("answered another question")) }
+    if answer.metadata.id == id && asked {
+        Ok(())
+    } else {
+        Err(io::Error::other("the response does not match the query"))
+    }
 }
 
 #[cfg(test)]

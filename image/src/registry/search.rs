@@ -1,4 +1,4 @@
-//! Docker's API of version 1, of which the search has remained.
+//! Repository search, the only remaining part of Docker's v1 registry API.
 
 use reqwest::Method;
 use reqwest::header::HeaderMap;
@@ -14,13 +14,13 @@ const RESULTS_BYTES_MAX: usize = 4 << 20;
 pub struct Found {
     /// Its name within the registry.
     pub name: String,
-    /// What its owner says of it.
+    /// The owner's description.
     pub description: Option<String>,
-    /// How many people like it.
+    /// The number of stars.
     pub star_count: i64,
-    /// Whether Docker keeps it.
+    /// Whether it is a Docker Official Image.
     pub is_official: bool,
-    /// Whether it is built by Docker Hub, which no longer does.
+    /// Whether it is a Docker Hub automated build (discontinued).
     pub is_automated: bool,
 }
 
@@ -31,10 +31,10 @@ struct Results {
 }
 
 impl Repository {
-    /// Repositories that fit some words, best first as the registry sees it.
+    /// Searches for repositories that match `words`, in the registry's ranking order.
     pub(crate) async fn search(&self, words: &str, limit: u32) -> Result<Vec<Found>, RegistryError> {
         let path = |transport: &Transport| {
-            // Beside the API of version 2, which all other addresses belong to.
+            // URLs are relative to `/v2/`; search is under `/v1/`.
             let mut url = transport.url("../v1/search").ok();
             url.iter_mut().for_each(|url| {
                 url.query_pairs_mut().append_pair("q", words).append_pair("n", &limit.to_string());

@@ -1,6 +1,6 @@
-//! How to talk to a registry, whatever for: as whom, whom to trust, and how patiently.
+//! Registry connection settings: credentials, trusted certificates, timeouts and retry backoff.
 //!
-//! Handed down by the pull and by the login.
+//! Passed in by pull and login.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -21,12 +21,12 @@ pub struct RegistrySettings {
     pub certificate_directories: Vec<PathBuf>,
     /// The certificate authorities to trust; the system's if none are given.
     pub certificate_bundle: Option<PathBuf>,
-    /// Limits of patience.
+    /// Timeouts and retry limits.
     pub timeouts: Timeouts,
 }
 
 impl RegistrySettings {
-    /// What this machine and the user's environment say.
+    /// The default settings for this host and the user's environment.
     #[must_use]
     pub fn for_environment(environment: &Environment) -> RegistrySettings {
         RegistrySettings {
@@ -37,12 +37,12 @@ impl RegistrySettings {
     }
 }
 
-/// Limits of patience. An unreachable registry is given up after twice `connect` or `stall`.
+/// Timeouts and retry limits. An unreachable registry is given up after twice `connect` or `stall`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
     /// For making a connection.
     pub connect: Duration,
-    /// Without any byte, while something is expected.
+    /// The longest time without receiving a byte while data is expected.
     pub stall: Duration,
     /// How often a request is sent at most.
     pub attempts: u32,
@@ -65,7 +65,7 @@ impl Default for Timeouts {
 }
 
 impl Timeouts {
-    /// How long to wait after so many attempts.
+    /// The exponential backoff delay after this many attempts.
     pub(crate) fn back_off(&self, attempts: u32) -> Duration {
         self.retry_first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(BACK_OFF_MAX)
     }
@@ -74,7 +74,7 @@ impl Timeouts {
 /// A user's proof of identity for one registry.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Credentials {
-    /// Who.
+    /// The user name.
     pub username: String,
     /// The password, or a personal access token.
     pub password: String,

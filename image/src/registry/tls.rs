@@ -1,9 +1,10 @@
 //! TLS client configuration: the system's certificate authorities, and those kept for one registry.
 //!
-//! Trusts the bundle of the settings, or the first system bundle that exists, or else Mozilla's list as compiled in. As in Go, the
-//! files in `SSL_CERT_DIR` or the system's certificate directories count too. For HOST also every
-//! `*.crt` in `/etc/containers/certs.d/HOST` and `/etc/docker/certs.d/HOST`, and from there a client
-//! certificate `*.cert` with its `*.key` (containers-certs.d(5)), which is shown to HOST and to nobody that it names.
+//! Trusts the bundle of the settings, or the first system bundle that exists, or else Mozilla's list as compiled in. As
+//! in Go, the files in `SSL_CERT_DIR` or the system's certificate directories count too. For HOST it also trusts every
+//! `*.crt` in `/etc/containers/certs.d/HOST` and `/etc/docker/certs.d/HOST`, and loads from there a client certificate
+//! `*.cert` with its `*.key` (containers-certs.d(5)), which is presented only to HOST, never to hosts that HOST refers
+//! to.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,11 +31,11 @@ const BUNDLES: [&str; 6] = [
 ];
 const DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
 
-/// A client's TLS configuration that believes the system's certificate authorities and those in these files, or everybody if
-/// it is not to `verify`, and is known by a certificate with its key.
+/// Builds a TLS client configuration that trusts the system's CAs and those in `authorities`, or any server if `verify`
+/// is false. `identity` is a client certificate and its key.
 ///
 /// # Errors
-/// A file cannot be read, and is named.
+/// Fails if a file cannot be read; the error names the file.
 pub fn tls_client(
     authorities: &[PathBuf],
     identity: Option<(&Path, &Path)>,
@@ -43,7 +44,7 @@ pub fn tls_client(
     configure(verifier(None, authorities, verify)?, identity)
 }
 
-/// How to speak TLS to one host, and to those that it names.
+/// TLS configurations for one host and for the hosts it refers to.
 #[derive(Debug)]
 pub(super) struct HostTls {
     pub(super) own: ClientConfig,
@@ -62,8 +63,8 @@ pub(super) fn for_host(host: &str, settings: &RegistrySettings, verify: bool) ->
     Ok(HostTls { own: configure(verifier, certificate.as_deref().zip(key.as_deref()))?, others })
 }
 
-/// Unless it is to `verify`, whoever answers is believed. What is kept for one host is read at once, and a bundle that somebody
-/// has named is opened: he hears what is wrong with them.
+/// Builds the server certificate verifier; without `verify` it accepts any server. Per-host CAs are read and an
+/// explicitly configured bundle is opened immediately, so that errors in them reach the user.
 fn verifier(
     bundle: Option<&Path>,
     authorities: &[PathBuf],
@@ -127,8 +128,8 @@ impl Trust {
     }
 }
 
-/// Reads the system's authorities when the first server shows a certificate: there are over a hundred, and most endpoints are
-/// never contacted.
+/// Loads the system's CAs lazily, when the first server presents a certificate: there are over a hundred, and most
+/// endpoints are never contacted.
 #[derive(Debug)]
 struct System {
     /// Checks that the server has the key of its certificate.
@@ -218,7 +219,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     read.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// The files of a directory that end so, by name; none if it cannot be read.
+/// The files in a directory with this extension, sorted by name; empty if it cannot be read.
 pub(crate) fn files_ending(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
@@ -229,7 +230,7 @@ pub(crate) fn files_ending(directory: &Path, extension: &str) -> Vec<PathBuf> {
 
 /// Makes ring the TLS library's default, for code in other crates that asks for one.
 pub fn install_crypto_provider() {
-    // Whoever was first has installed the same: no other is compiled in.
+    // If a provider is already installed, it is the same one: no other is compiled in.
     let _ = CryptoProvider::install_default(ring::default_provider());
 }
 

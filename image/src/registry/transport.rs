@@ -1,8 +1,9 @@
-//! Requests to one endpoint: log in, follow redirects, wait and try again, give up in time.
+//! HTTP transport to one registry endpoint: authentication, redirects, retries with backoff, and timeouts.
 //!
 //! Invariants:
-//! - Credentials go to the endpoint and to the token server that it names, nowhere else; our certificate to its host alone.
-//! - What an answer names leads no farther into this machine than to where the answer came from.
+//! - Credentials go only to the endpoint and to the token server it names; the client certificate only to the
+//!   endpoint's host.
+//! - A URL from a response may resolve to an internal address only if the response came from one at least as internal.
 //! - Every wait has a limit, and so has the number of attempts.
 
 mod authentication;
@@ -27,12 +28,12 @@ use super::tls;
 use crate::digest::Digest;
 use crate::registries::{Endpoint, Scheme};
 
-/// What is slower than this on average is no download.
+/// A download slower than this on average is treated as stalled.
 const BYTES_PER_SECOND_MIN: u64 = 1024;
 const REDIRECTS_MAX: usize = 10;
 const ERROR_BYTES_MAX: usize = 64 << 10;
 const DETAIL_CHARACTERS_MAX: usize = 300;
-/// How much longer than for other answers one waits for what a registry does with a blob once it has it.
+/// Multiplier of the response timeout for requests with a body: the registry needs time to process an uploaded blob.
 const UPLOAD_PATIENCE: u32 = 8;
 /// The timeout for the headers of a manifest or blob, as a multiple of the stall timeout: five minutes by default. Some pull-through
 /// caches send nothing until they have the whole object.
@@ -40,21 +41,21 @@ const CONTENT_TIMEOUT_FACTOR: u32 = 20;
 /// What that timeout waits for.
 const CONTENT: &str = "the response";
 
-/// A connection pool to one endpoint, and how we are known there.
+/// A connection pool to one endpoint, with its credentials and authentication state.
 pub(crate) struct Transport {
     pub(super) endpoint: Endpoint,
     pub(super) timeouts: Timeouts,
     /// For the endpoint's host.
     own: Clients,
-    /// For all others, who are not shown our certificate.
+    /// For other hosts, which are not sent the client certificate.
     others: Clients,
     credentials: Option<Credentials>,
-    /// What tokens are asked for; what the registry says if there is none.
+    /// The scopes to request tokens for; if empty, those of the registry's challenge.
     scopes: Vec<String>,
     session: Mutex<Session>,
 }
 
-/// A client for each distance that a name may lead.
+/// One HTTP client for each address scope.
 #[derive(Clone)]
 struct Clients {
     anywhere: reqwest::Client,
@@ -62,7 +63,7 @@ struct Clients {
     outside: reqwest::Client,
 }
 
-/// An address to ask, and how far its name may lead.
+/// A request URL and the addresses its host name may resolve to.
 #[derive(Debug, Clone)]
 pub(crate) struct Place {
     pub(super) url: Url,
@@ -83,7 +84,7 @@ struct ErrorEntry {
     message: Option<String>,
 }
 
-/// A request that was refused: the status, and what the registry says about it.
+/// An error response: the status and the registry's message.
 #[derive(Debug)]
 pub(super) struct Refusal {
     pub(super) status: u16,
@@ -94,14 +95,14 @@ pub(super) struct Refusal {
     request: String,
 }
 
-/// How fast a body comes: only the time counts that is spent waiting for it.
+/// Measures the throughput of a response body, counting only the time spent waiting for it.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     waited: Duration,
     bytes: u64,
 }
 
-/// What came back.
+/// The outcome of a request that got a response.
 pub(super) enum Answer {
     Good(Response),
     Refused(Refusal),
@@ -130,12 +131,12 @@ impl Transport {
         Ok(Transport { endpoint, timeouts, own, others, credentials, scopes, session })
     }
 
-    /// Asks for no repository: the registry itself says what a login needs.
+    /// Requests no repository scope: the registry's challenge specifies what a login needs.
     pub(super) fn for_login(&mut self) {
         self.scopes.clear();
     }
 
-    /// Asks for the right to write, and for that to read the repositories that blobs are mounted from.
+    /// Requests push scope, and pull scope for the repositories that blobs are mounted from.
     pub(super) fn for_push(&mut self, readable: &[String]) {
         self.scopes = vec![format!("repository:{}:pull,push", self.endpoint.repository)];
         self.scopes.extend(readable.iter().map(|repository| format!("repository:{repository}:pull")));
@@ -145,7 +146,7 @@ impl Transport {
         self.endpoint.host.clone()
     }
 
-    /// Whether someone on the way could read what is sent.
+    /// Whether traffic could be intercepted: plain HTTP or unverified TLS.
     fn is_plain(&self) -> bool {
         self.endpoint.scheme != Scheme::Https
     }
@@ -153,8 +154,10 @@ impl Transport {
     pub(super) fn url(&self, path: &str) -> Result<Url, RegistryError> {
         let scheme = if self.endpoint.scheme == Scheme::Http { "http" } else { "https" };
         let text = format!("{scheme}://{}/v2/{path}", self.endpoint.host);
-        let invalid =
-            |error| RegistryError::Client { host: self.host(), reason: format!("{text:?} is no address: {error}") };
+        let invalid = |error| RegistryError::Client {
+            host: self.host(),
+            reason: format!("{text:?} is not a valid URL: {error}"),
+        };
         Url::parse(&text).map_err(invalid)
     }
 
@@ -168,7 +171,7 @@ impl Transport {
         self.request_with(method, &self.url(path)?, headers, None).await
     }
 
-    /// What is at an address of this endpoint that no registry's protocol knows.
+    /// GETs a URL of this endpoint that is outside the registry API.
     pub(crate) async fn get(&self, url: &Url) -> Result<Response, RegistryError> {
         match self.request_with(Method::GET, url, &HeaderMap::new(), None).await? {
             Answer::Good(response) => Ok(response),
@@ -176,7 +179,7 @@ impl Transport {
         }
     }
 
-    /// As [`Transport::request`], with a body, to a whole address of this endpoint.
+    /// As [`Transport::request`], with a body and a full URL of this endpoint.
     pub(super) async fn request_with(
         &self,
         method: Method,
@@ -204,13 +207,13 @@ impl Transport {
             if attempt >= attempts {
                 return Err(error);
             }
-            tracing::debug!(registry = %self.endpoint.host, %error, ?wait, "request is tried again");
+            tracing::debug!(registry = %self.endpoint.host, %error, ?wait, "retrying request");
             sleep(wait).await;
         }
     }
 
-    /// As [`Transport::request_with`], but to a place that the registry named, and once: for what must not be sent twice to
-    /// the same address.
+    /// As [`Transport::request_with`], but to a URL given by the registry and without retries, for requests that must
+    /// not be sent twice to the same URL.
     pub(super) async fn request_once(
         &self,
         method: Method,
@@ -225,7 +228,7 @@ impl Transport {
         }
     }
 
-    /// Where an answer says that one goes on. It may be elsewhere, by the rules for redirects.
+    /// The response's `Location`. It may be on another host, subject to the redirect rules.
     pub(super) fn location(&self, response: &Response) -> Result<Place, RegistryError> {
         self.redirect_target(response, false)
     }
@@ -234,9 +237,9 @@ impl Transport {
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let refused = |reason| RegistryError::Redirect { host: self.host(), location: shorten(location), reason };
         if location.is_empty() {
-            return Err(refused("it names no address"));
+            return Err(refused("the Location header is missing"));
         }
-        let next = response.url().join(location).map_err(|_| refused("it is no address"))?;
+        let next = response.url().join(location).map_err(|_| refused("it is not a valid URL"))?;
         check_redirect(response.url(), &next, is_verified).map_err(refused)?;
         Ok(Place { url: next, reach: Reach::of_answer_from(response.remote_addr()) })
     }
@@ -284,13 +287,13 @@ impl Transport {
         }
     }
 
-    /// Turns a refusal that no caller has better words for into an error.
+    /// Converts an error response to a generic error, for callers without a more specific one.
     pub(super) fn refused(&self, refusal: Refusal) -> RegistryError {
         let detail = if refusal.detail.is_empty() { String::new() } else { format!(" ({})", refusal.detail) };
         RegistryError::Status { host: self.host(), request: refusal.request, status: refusal.status, detail }
     }
 
-    /// One attempt, logging in when asked to.
+    /// Makes one attempt, authenticating if challenged.
     async fn authorized(
         &self,
         method: &Method,
@@ -307,7 +310,7 @@ impl Transport {
             let header = header.filter(|_| place.url.origin() == home.origin());
             let response = self.follow(method, place, headers, header, body).await?;
             let status = response.status().as_u16();
-            // A place that was redirected to may not ask for credentials: they are not for it.
+            // Ignore challenges from a redirect target: the credentials are not meant for it.
             let own = response.url().origin() == home.origin();
             if own && round < 2 && self.authenticate(&response, generation).await? {
                 continue;
@@ -325,10 +328,14 @@ impl Transport {
             }
             return Ok(Answer::Refused(self.refusal(method, &place.url, response).await));
         }
-        Err(Failure::Error(RegistryError::Challenge { host: self.host(), reason: "it keeps asking".into() }))
+        Err(Failure::Error(RegistryError::Challenge {
+            host: self.host(),
+            reason: "it still demands authentication after repeated attempts".into(),
+        }))
     }
 
-    /// One request and its redirects. Past another host, port or scheme, credentials are left out for good.
+    /// Sends one request and follows redirects. After a change of host, port or scheme, credentials are dropped for all
+    /// later hops.
     async fn follow(
         &self,
         method: &Method,
@@ -400,7 +407,7 @@ impl Transport {
                 Ok(Ok(response)) => Ok(response),
                 Ok(Err(error)) if error.is_timeout() => Err(self.timed_out(CONNECTING, self.timeouts.connect)),
                 Ok(Err(error)) => Err(RegistryError::from_client(&self.endpoint.host, &error)),
-                // What still leaves needs its time.
+                // The upload is still making progress.
                 Err(_) if sent != body.map(Outgoing::sent) => continue,
                 Err(_) => Err(self.timed_out(waiting, limit)),
             };
@@ -422,7 +429,7 @@ impl Transport {
         RegistryError::Timeout { host: self.host(), waiting, seconds: limit.as_secs_f64() }
     }
 
-    /// The next piece of a body; `None` at its end. One that trickles is given up as one that stands still.
+    /// The next chunk of a body; `None` at its end. A body below the minimum rate times out like a stalled one.
     pub(crate) async fn piece(
         &self,
         response: &mut Response,
@@ -442,7 +449,7 @@ impl Transport {
         Ok(piece)
     }
 
-    /// A whole body of at most so many bytes.
+    /// Reads a whole body of at most `bytes_max` bytes.
     pub(super) async fn body(
         &self,
         mut response: Response,

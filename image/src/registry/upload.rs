@@ -1,7 +1,7 @@
-//! Sending blobs and manifests to a registry (distribution specification, "Push").
+//! Uploads blobs and manifests to a registry (distribution specification, "Push").
 //!
-//! A blob is sent in one piece, as containerd does, which every registry takes. Where something in front of the registry
-//! takes no request that long, it is sent in parts.
+//! A blob is uploaded in one request, as containerd does, which every registry accepts. If a proxy in front of the
+//! registry rejects a request that large, the blob is uploaded in chunks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,23 +17,23 @@ use super::{DIGEST_HEADER, RegistryError, Repository, Target, blob_path};
 use crate::digest::Digest;
 use crate::manifest::Descriptor;
 
-/// What is sent at once where the whole is too much, in bytes.
+/// The chunk size of a chunked upload, in bytes.
 const PART_BYTES: u64 = 32 << 20;
 /// All pages of a list of tags together, in bytes.
 const TAGS_BYTES_MAX: usize = 8 << 20;
 const TAG_PAGES_MAX: usize = 1000;
 
-/// The registry itself, found ready to be pushed to.
+/// The registry endpoint that responded and will receive the push.
 pub(crate) struct Receiver<'a> {
     repository: &'a Repository,
     transport: &'a Transport,
 }
 
-/// How an upload begins.
+/// The result of starting an upload.
 pub(crate) enum Upload {
     /// The registry has taken the blob from another of its repositories.
     Mounted,
-    /// It is to be sent there.
+    /// The blob must be uploaded to this URL.
     At(Place),
 }
 
@@ -44,7 +44,7 @@ struct Tags {
 }
 
 impl Repository {
-    /// Makes it one that is pushed to, so that no mirror is asked. Blobs may be mounted from the repositories named.
+    /// Configures the repository for pushing, without mirrors. Blobs may be mounted from the `readable` repositories.
     pub(crate) fn for_push(mut self, readable: &[String]) -> Repository {
         self.transports.retain(|transport| !transport.endpoint.is_mirror);
         self.transports.iter_mut().for_each(|transport| transport.for_push(readable));
@@ -89,7 +89,7 @@ impl Repository {
     }
 }
 
-/// `</v2/app/tags/list?last=b&n=100>; rel="next"`, from behind `/v2/` on.
+/// Extracts the path after `/v2/` from `</v2/app/tags/list?last=b&n=100>; rel="next"`.
 fn next_page(link: &str) -> Option<String> {
     let (address, relation) = link.trim().strip_prefix('<')?.split_once('>')?;
     let (_, path) = address.split_once("/v2/")?;
@@ -106,7 +106,7 @@ impl Receiver<'_> {
         }
     }
 
-    /// Begins an upload. The registry is free not to mount what it is asked to.
+    /// Starts an upload. The registry may ignore the request for a cross-repository mount.
     pub(crate) async fn begin(&self, mount: Option<(&Digest, &str)>) -> Result<Upload, RegistryError> {
         let mut url = self.transport.url(&format!("{}/blobs/uploads/", self.transport.endpoint.repository))?;
         if let Some((digest, from)) = mount {
@@ -120,7 +120,7 @@ impl Receiver<'_> {
         }
     }
 
-    /// Sends a file to where an upload began; `sent` tells how much of it has left.
+    /// Uploads a file to the URL of a started upload; `sent` tracks the bytes sent.
     pub(crate) async fn send(
         &self,
         at: Place,
@@ -200,7 +200,7 @@ fn octets() -> (reqwest::header::HeaderName, HeaderValue) {
     (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"))
 }
 
-/// The address of an upload that the digest ends.
+/// The upload URL with the `digest` parameter that completes the upload.
 fn finished(at: &Place, digest: &Digest) -> Place {
     let mut place = at.clone();
     place.url.query_pairs_mut().append_pair("digest", &digest.to_string());

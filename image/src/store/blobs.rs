@@ -1,4 +1,4 @@
-//! Blobs on disk. Those in memory here are small: manifests and configurations.
+//! Reads and writes content-addressed blobs. Only small ones (manifests and configs) are held in memory.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -33,14 +33,14 @@ impl ImageStore {
         }
     }
 
-    /// Whether a blob of this size is there. Which size is right, a manifest alone does not tell: one of
-    /// another size stays until verified bytes take its name.
+    /// Whether a blob of this size exists. A manifest's size cannot be trusted, so a blob of another size stays until
+    /// verified bytes replace it.
     pub(crate) fn has_blob(&self, digest: &Digest, size: u64) -> bool {
         fs::metadata(self.blob_path(digest)).is_ok_and(|metadata| metadata.len() == size)
     }
 
-    /// Gives bytes their final name, unless they have it. Those of another digest are refused: they would take the place of
-    /// a good blob.
+    /// Stores bytes under their digest unless the blob exists. Bytes with a different digest are rejected, as they
+    /// would replace a good blob.
     pub(crate) fn put_blob_if_missing(
         &self,
         work: &Work,
@@ -57,8 +57,8 @@ impl ImageStore {
         self.adopt_blob(digest, &temporary, durable)
     }
 
-    /// Gives a file whose content was verified its final name. What is not made durable can be lost with
-    /// the power; it is verified again whenever it is used, and fetched anew.
+    /// Renames a verified file into the blob store. Without `durable` it can be lost on power failure; it is verified
+    /// on each use and fetched again if damaged.
     pub(crate) fn adopt_blob(&self, digest: &Digest, file: &Path, durable: bool) -> Result<(), StoreError> {
         let path = self.blob_path(digest);
         if durable {
@@ -67,7 +67,7 @@ impl ImageStore {
         fs::rename(file, &path).during("create", &path)
     }
 
-    /// Removes a blob that is not what its name says.
+    /// Removes a blob that does not match its digest.
     pub(crate) fn discard_blob(&self, digest: &Digest) -> Result<(), StoreError> {
         let path = self.blob_path(digest);
         match fs::remove_file(&path) {

@@ -1,4 +1,4 @@
-//! What can go wrong in the image store.
+//! Errors of the image store.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ pub enum StoreError {
         /// What was asked for.
         name: String,
     },
-    /// Several images have ids that begin so.
+    /// The id prefix matches several images.
     #[error("image id {prefix} is ambiguous: {count} images have ids beginning so, give more digits")]
     AmbiguousId {
         /// What was asked for.
@@ -56,7 +56,7 @@ pub enum StoreError {
         /// How many match.
         count: usize,
     },
-    /// What was given is no image name.
+    /// The image name is invalid.
     #[error("cannot read the image name")]
     InvalidName(#[source] ReferenceError),
     /// A file of an image is missing or altered.
@@ -76,7 +76,7 @@ pub enum StoreError {
         #[source]
         source: ConfigError,
     },
-    /// A blob's content is not what its name says.
+    /// A blob does not match its digest.
     #[error("blob {expected} is damaged: its digest is {actual}")]
     DamagedBlob {
         /// The digest that it should have.
@@ -170,7 +170,7 @@ impl StoreError {
     pub fn is_retryable(&self) -> bool {
         match self {
             StoreError::Pinned { .. } => true,
-            // Somebody may make room.
+            // Disk space may be freed.
             StoreError::Io { source, .. } => is_full(source),
             _ => false,
         }

@@ -1,4 +1,4 @@
-//! An image as the rest of skep sees it.
+//! The public image and layer types that the store returns.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -21,17 +21,17 @@ pub struct Image {
     pub manifest: Option<Digest>,
     /// The image that it was committed from, while that is in the store.
     pub parent: Option<ImageId>,
-    /// Architecture it is made for, in Go's words.
+    /// The architecture, as a GOARCH name.
     pub architecture: String,
-    /// Operating system it is made for, in Go's words.
+    /// The operating system, as a GOOS name.
     pub os: String,
     /// Variant of the architecture.
     pub variant: Option<String>,
-    /// What else it is made for, by the indexes that it was pulled by: builders forget to say it in the configuration.
+    /// Further platforms, from the indexes it was pulled by: builders sometimes omit them from the config.
     pub listed_for: BTreeSet<Platform>,
     /// When it was built.
     pub created: Option<jiff::Timestamp>,
-    /// Who says to have built it.
+    /// The author stated in the config.
     pub author: Option<String>,
     /// What a container from it runs by default.
     pub config: ImageConfig,

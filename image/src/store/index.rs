@@ -1,4 +1,4 @@
-//! Which images there are, and by which names: the content of `index.json`. Pure.
+//! The image index (`index.json`): the stored images and their references. Does no I/O.
 //!
 //! The record of an image lists everything that must stay on disk for it, so that what can be collected
 //! is decided from this one document, without reading any blob.
@@ -35,10 +35,10 @@ pub(crate) struct ImageRecord {
     /// The unpacked layers by diff id, bottom first.
     #[serde(default)]
     pub(crate) layers: Vec<Digest>,
-    /// What the indexes by which it came say that it is for, where its configuration says otherwise.
+    /// The platforms that its indexes list it for, where they differ from its config.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) listed_for: BTreeSet<Platform>,
-    /// Names with digests that were given to it here, and that no registry need know.
+    /// Digest references assigned locally, which no registry needs to know.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) pinned: BTreeSet<Reference>,
     /// The image that it was committed from.
@@ -52,7 +52,7 @@ impl Default for Index {
     }
 }
 
-/// What a name or id leads to.
+/// The result of looking up a name or id.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Found {
     /// An id or the beginning of one.
@@ -64,7 +64,8 @@ pub(crate) enum Found {
 }
 
 impl Index {
-    /// Enters an image under these names, which others lose. It may have come in several manifests: all of them stay.
+    /// Records an image under these names, taking them from other images. If it came with several manifests, all are
+    /// retained.
     pub(crate) fn enter(&mut self, id: &ImageId, record: ImageRecord, names: &[Reference]) {
         let entry = self.images.entry(*id).or_default();
         entry.blobs.extend(record.blobs);
@@ -76,7 +77,7 @@ impl Index {
         self.references.extend(names.iter().map(|name| (name.clone(), *id)));
     }
 
-    /// Looks a name, an id or the beginning of an id up, in docker's order: full id, name, beginning.
+    /// Looks up a name, an id or an id prefix, in Docker's order: full id, name, prefix.
     pub(crate) fn find(&self, text: &str) -> Found {
         if let Some(digest) = text.parse().ok().or_else(|| Digest::from_hex(text)) {
             let id = ImageId(digest);
@@ -112,7 +113,7 @@ impl Index {
         Some((stored, id))
     }
 
-    /// Whether a registry has had the image under the name that a tag has: digests that were given to it here say nothing.
+    /// Whether a registry has had the image in this tag's repository. Locally pinned digests do not count.
     pub(crate) fn is_of_registry(&self, tag: &Reference, id: &ImageId) -> bool {
         let is_pinned = |name: &Reference| self.images.get(id).is_some_and(|image| image.pinned.contains(name));
         let mut digests = self.references.iter().filter(|(name, named)| *named == id && name.digest().is_some());

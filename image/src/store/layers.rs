@@ -1,7 +1,7 @@
-//! Unpacked layers: installing them, and finding them again.
+//! Installs and looks up unpacked layers.
 //!
-//! Nothing waits for a layer's files to reach the disk but the entry of an image that has the layer.
-//! So one that no image has is believed only during the boot that unpacked it.
+//! A layer's files are synced to disk only when an image that uses it is committed. So a layer without an image is
+//! trusted only during the boot in which it was unpacked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,7 +22,7 @@ use crate::digest::Digest;
 const RECORD: &str = "layer.json";
 const LINK_DIGITS_MIN: usize = 12;
 
-/// What is kept beside an unpacked layer.
+/// The metadata stored next to an unpacked layer (`layer.json`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LayerRecord {
     pub(crate) version: u32,
@@ -54,13 +54,13 @@ impl ImageStore {
         self.layer_record(diff_id).ok().flatten().map(|record| record.blob)
     }
 
-    /// What the layers of an image are kept as. A push may pack one anew at any time, and a removal then takes the old
-    /// archive away: who is going to read them holds these first, and looks afterwards which there are.
+    /// The blobs that hold an image's layers. A push may repack a layer at any time, and a removal then deletes the old
+    /// blob, so a reader must hold these first and check afterwards which exist.
     pub(crate) fn archives_of(&self, image: &Image) -> BTreeSet<Digest> {
         image.layers.iter().filter_map(|layer| self.blob_of(&layer.diff_id)).collect()
     }
 
-    /// Whether what a layer was unpacked from is there, to be handed on.
+    /// Whether the blob that a layer was unpacked from still exists, so that it can be exported.
     pub(crate) fn has_archive(&self, diff_id: &Digest) -> bool {
         self.blob_of(diff_id).is_some_and(|blob| self.blob_path(&blob).exists())
     }
@@ -72,7 +72,7 @@ impl ImageStore {
         Ok(layers.iter().filter_map(with_blob).collect())
     }
 
-    /// Whether a layer is there and whole: its files cannot have been lost with the power.
+    /// Whether a layer exists and cannot have lost files in a power failure.
     pub(crate) fn has_layer(&self, diff_id: &Digest) -> Result<bool, StoreError> {
         let Some(record) = self.layer_record(diff_id)? else { return Ok(false) };
         if !record.boot.is_empty() && record.boot == boot_id() {
@@ -82,7 +82,7 @@ impl ImageStore {
         Ok(self.read_index()?.images.values().any(|image| image.layers.contains(diff_id)))
     }
 
-    /// What is kept beside a layer; nothing readable counts as no layer.
+    /// Reads a layer's metadata; a missing or malformed record counts as no layer.
     fn layer_record(&self, diff_id: &Digest) -> Result<Option<LayerRecord>, StoreError> {
         let path = self.layers_directory().join(diff_id.hex()).join(RECORD);
         let bytes = match fs::read(&path) {
@@ -93,18 +93,18 @@ impl ImageStore {
         match serde_json::from_slice::<LayerRecord>(&bytes) {
             Ok(record) => Ok(Some(record).filter(|record| record.diff_id == *diff_id)),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "layer taken for absent");
+                tracing::warn!(path = %path.display(), %error, "malformed layer record; treating the layer as missing");
                 Ok(None)
             }
         }
     }
 
-    /// Takes the right to fetch and unpack a layer, if no one has it.
+    /// Takes the lock for fetching and unpacking a layer, if it is free.
     pub(crate) fn try_lock_layer(&self, diff_id: &Digest) -> Result<Option<FileLock>, StoreError> {
         Ok(FileLock::attempt(&self.locks_directory().join(diff_id.hex()))?)
     }
 
-    /// As [`ImageStore::try_lock_layer`], but waits for whoever has it.
+    /// As [`ImageStore::try_lock_layer`], but waits for the lock.
     pub(crate) fn lock_layer(&self, diff_id: &Digest) -> Result<FileLock, StoreError> {
         Ok(FileLock::exclusive(&self.locks_directory().join(diff_id.hex()))?)
     }
@@ -119,14 +119,14 @@ impl ImageStore {
         let path = staged.join(RECORD);
         store(&path, &record, Durability::Volatile)?;
         if target.exists() {
-            // What a power cut left, or a damaged disk. It is in no mount, as no image could be loaded with it.
+            // Left by a power failure or disk damage. It is not mounted, as no image could be loaded with it.
             super::lease::remove_tree(&target)?;
         }
         fs::rename(staged, &target).during("create", &target)
     }
 
-    /// Keeps a layer's archive in another form than it came in. The old one goes with the next removal, unless an image has a
-    /// manifest that lists it: that leaves as it came.
+    /// Replaces a layer's archive with a repacked one. The next removal deletes the old blob, unless an image's
+    /// manifest lists it: such an image is exported unchanged.
     pub(crate) fn repack_layer(&self, diff_id: &Digest, blob: Digest, file: &Path) -> Result<(), StoreError> {
         let _lock = self.lock_index()?;
         let Some(mut record) = self.layer_record(diff_id)? else { return Ok(()) };

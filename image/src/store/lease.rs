@@ -1,8 +1,9 @@
-//! What a running command protects from collection, and where it keeps unfinished files.
+//! Work directories and leases: they hold a running command's temporary files and protect content from garbage
+//! collection.
 //!
-//! A work directory belongs to the process that holds the lock on its `lock` file. While that lives,
-//! nothing named in its `holds.json` is removed; once it is dead, anyone removes the directory.
-//! It is made under the store's lock, so a collection sees it either not at all or already locked.
+//! A work directory belongs to the process that holds the lock on its `lock` file. While that process runs, nothing
+//! listed in its `holds.json` is removed; after it exits, any process may remove the directory. It is created under the
+//! store's lock, so a collection sees it either not at all or already locked.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -64,19 +65,19 @@ impl Work {
 impl Drop for Work {
     fn drop(&mut self) {
         if let Err(error) = remove_tree(&self.path) {
-            tracing::debug!(path = %self.path.display(), %error, "left for the next command to remove");
+            tracing::debug!(path = %self.path.display(), %error, "cannot remove work directory; the next command will retry");
         }
     }
 }
 
-/// Keeps an image and its layers on disk until dropped, also when another command removes the image. A lock that is there
-/// already, for this is done for each container.
+/// Keeps an image and its layers on disk until dropped, even if another command removes the image. It locks an existing
+/// file, because one is taken for every container.
 #[derive(Debug)]
 pub struct Lease {
     pub(crate) _lock: FileLock,
 }
 
-/// Everything that living processes protect, and the directories that dead ones left.
+/// Returns everything that running processes protect, and the directories left by dead ones.
 pub(crate) fn survey(parent: &Path) -> Result<(Holds, Vec<PathBuf>), StoreError> {
     let (mut held, mut dead) = (Holds::default(), Vec::new());
     for entry in fs::read_dir(parent).during("list", parent)? {
@@ -95,7 +96,7 @@ pub(crate) fn survey(parent: &Path) -> Result<(Holds, Vec<PathBuf>), StoreError>
     Ok((held, dead))
 }
 
-/// Removes a directory and everything in it; it is no error if someone else was faster.
+/// Removes a directory recursively; it is not an error if another process already did.
 pub(crate) fn remove_tree(path: &Path) -> Result<(), StoreError> {
     Ok(skep_common::files::remove_tree(path)?)
 }

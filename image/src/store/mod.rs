@@ -1,4 +1,4 @@
-//! The images on this machine: blobs as they came, layers unpacked, and the names they go by.
+//! The local image store: original blobs, unpacked layers and image references.
 //!
 //! ```text
 //! ROOT/images/
@@ -16,7 +16,7 @@
 //! Invariants:
 //! - A blob or layer appears by rename, complete and verified; what has its final name is good.
 //! - An image is in index.json only once everything of it is in place, and on the disk.
-//! - Nothing is removed that index.json or a living process's work directory names.
+//! - Nothing is removed that index.json or a running process's work directory refers to.
 //! - No lock is held for long: unpacking and deleting trees happen outside of the store's lock.
 //!
 //! A process killed at any point leaves at most a work directory, a link without its layer, or blobs and
@@ -89,8 +89,7 @@ impl ImageStore {
 
     /// Finds an image as [`ImageStore::resolve`] does, and keeps it from being removed while the lease lives.
     ///
-    /// Hold the lease until the container made from the image is where `in_use` of
-    /// [`ImageStore::remove`] finds it.
+    /// Hold the lease until the container created from the image is visible to `in_use` of [`ImageStore::remove`].
     ///
     /// # Errors
     /// As [`ImageStore::resolve`].
@@ -110,7 +109,7 @@ impl ImageStore {
         self.load(&self.read_index()?, id)
     }
 
-    /// The whole configuration document of an image, also what skep does not know.
+    /// The complete config document of an image, including fields that skep does not know.
     ///
     /// # Errors
     /// As [`ImageStore::image`].
@@ -135,7 +134,7 @@ impl ImageStore {
         for id in index.images.keys() {
             match self.load(&index, id) {
                 Ok(image) => images.push(image),
-                Err(error) => tracing::warn!(image.id = %id, %error, "image left out of the list"),
+                Err(error) => tracing::warn!(image.id = %id, %error, "cannot load image; omitting it from the list"),
             }
         }
         images.sort_by(|a, b| b.created.cmp(&a.created).then(a.id.cmp(&b.id)));
@@ -211,14 +210,14 @@ impl ImageStore {
         self.read_blob(&id.0, CONFIG_BYTES_MAX)?.ok_or_else(missing)
     }
 
-    /// Enters an image whose blobs and layers are all in place, under the given names.
+    /// Adds an image to the index under the given names. All its blobs and layers must be installed.
     pub(crate) fn commit_image(
         &self,
         id: &ImageId,
         record: ImageRecord,
         names: &[Reference],
     ) -> Result<(), StoreError> {
-        // The index names nothing that a power cut could still take away.
+        // Sync first: the index must not refer to data that a power failure could lose.
         self.sync()?;
         let _lock = self.lock_exclusive()?;
         let mut index = self.read_index()?;
@@ -236,7 +235,7 @@ impl ImageStore {
         Ok(names.filter(|(name, _)| name.digest().is_none() && name.name() == repository.name()).collect())
     }
 
-    /// The images here, by the digests by which they are known.
+    /// Maps each known repository digest to its image.
     ///
     /// # Errors
     /// If the list of images cannot be read.
@@ -245,14 +244,14 @@ impl ImageStore {
         Ok(self.read_index()?.references.iter().filter_map(|(name, id)| Some((*name.digest()?, *id))).collect())
     }
 
-    /// When a registry was last asked for an image by a tag, or else when it came here. `None` if nobody can tell.
+    /// When a registry was last queried for this image by tag, or else when the image was stored. `None` if unknown.
     #[must_use]
     pub fn asked_at(&self, id: &ImageId) -> Option<Timestamp> {
-        // What a blob holds never changes: the time of its file is free to say this.
+        // Blobs are immutable, so the file's mtime is free to record this.
         Timestamp::try_from(fs::metadata(self.blob_path(&id.0)).ok()?.modified().ok()?).ok()
     }
 
-    /// Remembers that a registry was asked for an image.
+    /// Records when a registry was queried for an image.
     ///
     /// # Errors
     /// If the image is not here, or its file cannot be changed.
@@ -261,7 +260,8 @@ impl ImageStore {
         fs::File::open(&path).and_then(|file| file.set_modified(time.into())).during("change", &path)
     }
 
-    /// Whether a registry has had the image that goes by a tag here, by the tag's name: there may be a newer one by now.
+    /// Whether the image with this tag is known to have been in the tag's registry repository, which may have a newer
+    /// one by now.
     ///
     /// # Errors
     /// If the list of images cannot be read.
@@ -285,7 +285,7 @@ impl ImageStore {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;
         let has = |id: &ImageId| index.images.get(id).is_some_and(|image| image.blobs.contains(blob));
-        // A digest is known of what was pulled or pushed.
+        // Pulled and pushed images have a digest reference.
         let named = index.references.iter().filter(|(name, id)| name.digest().is_some() && has(id));
         Ok(named.map(|(name, _)| name.clone()).collect())
     }
@@ -302,13 +302,14 @@ impl ImageStore {
         Work::create(&self.work_directory(), &Holds::default())
     }
 
-    /// Replaces what a work directory protects. What was there before the call and is named is safe after it.
+    /// Replaces the set that a work directory protects from garbage collection. Listed content that existed before the
+    /// call is safe after it.
     pub(crate) fn hold(&self, work: &Work, holds: &Holds) -> Result<(), StoreError> {
         let _lock = self.lock_shared()?;
         work.hold(holds)
     }
 
-    /// All images and names, also those that the disk need not have yet.
+    /// Reads all images and names, including unsynced ones.
     fn read_index(&self) -> Result<Index, StoreError> {
         let mut index = self.read_settled()?;
         if let Some(fresh) = self.fresh()? {
@@ -352,7 +353,8 @@ impl ImageStore {
         }
     }
 
-    /// As [`Self::lock_exclusive`], for who replaces the index: what that waits for is on the disk by then, as far as can be.
+    /// As [`Self::lock_exclusive`], for writers of the index. Syncs first, so that little is left to sync under the
+    /// lock.
     fn lock_index(&self) -> Result<FileLock, StoreError> {
         if self.fresh_path().exists() {
             self.sync()?;
@@ -388,7 +390,7 @@ impl ImageStore {
         self.root.join("locks")
     }
 
-    /// Whose lock those share who keep an image. A removal makes it go, or sees that somebody has it.
+    /// The lock file that leases on an image hold shared. A removal either deletes it or finds it locked.
     fn lease_path(&self, id: &ImageId) -> PathBuf {
         self.locks_directory().join(id.0.hex())
     }

@@ -1,7 +1,7 @@
-//! Removing names and images, and collecting what nothing refers to any more.
+//! Removes tags and images, and garbage-collects unreferenced blobs and layers.
 //!
-//! The rules and the words are those of moby's `daemon/images/image_delete.go`. One difference: an image
-//! that a container still uses is never deleted, even by force; it loses its names only.
+//! The rules and messages are those of moby's `daemon/images/image_delete.go`. One difference: an image that a
+//! container still uses is never deleted, even by force; it only loses its names.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +16,7 @@ use super::{Holds, ImageStore, ImageUser, Removed, lease};
 use crate::digest::{Digest, ImageId};
 use crate::reference::Reference;
 
-/// What a collection takes away.
+/// What a garbage collection removes.
 #[derive(Default)]
 struct Rubbish {
     /// Directories to delete once the store's lock is released.
@@ -133,7 +133,7 @@ impl ImageStore {
         dead.iter().try_for_each(|path| lease::remove_tree(path))
     }
 
-    /// Takes everything away that neither an image nor a living process needs. Under the store's lock.
+    /// Removes everything that neither an image nor a running process needs. The caller holds the store's lock.
     fn collect(&self, index: &Index, held: &Holds, dead: Vec<PathBuf>) -> Result<Rubbish, StoreError> {
         let mut rubbish = Rubbish { trees: dead, layers: Vec::new() };
         let layers: BTreeSet<Digest> =
@@ -174,7 +174,7 @@ impl ImageStore {
             if needed.contains(&digest) {
                 continue;
             }
-            // Into a directory that belongs to no living process, so that a kill leaves rubbish, not half a layer.
+            // Move it to an unowned work directory, so that a kill leaves garbage rather than half a layer.
             let bin = tempfile::Builder::new()
                 .prefix("removed-")
                 .tempdir_in(self.work_directory())
@@ -230,7 +230,7 @@ impl Removal<'_> {
         Ok(())
     }
 
-    /// What keeps an image from being deleted: the hardest reason.
+    /// The strongest conflict that prevents deleting an image.
     fn held(&self, id: &ImageId) -> Option<StoreError> {
         let users = (self.in_use)(id);
         let image = id.short();
@@ -259,7 +259,7 @@ impl Rubbish {
     fn delete(&self) {
         for tree in &self.trees {
             if let Err(error) = lease::remove_tree(tree) {
-                tracing::warn!(path = %tree.display(), %error, "left for the next removal");
+                tracing::warn!(path = %tree.display(), %error, "cannot delete directory; the next removal will retry");
             }
         }
     }

@@ -1,9 +1,9 @@
-//! Images that are whole, and that a power cut could still take away.
+//! Unsynced images: complete, but not yet durable against power loss.
 //!
-//! Whoever starts a container need not wait for its image to reach the disk where others have that image, too. Such images
-//! are in `fresh.json` and not in `index.json`: believed until the machine stops, and only beside the very index.json that was
-//! there when they came. Whoever writes another one waits for the disk, and takes over what stands here.
-//! A task with a 280 MiB image from another node starts in 1.5 s this way, and in 2.5 s if it waits for the disk.
+//! A container start need not wait for its image to reach the disk if the image is also available elsewhere. Such
+//! images are listed in `fresh.json`, not `index.json`. That file is valid only until reboot, and only with the same
+//! index.json that existed when it was written. Any write of index.json syncs first and absorbs these entries. A task
+//! with a 280 MiB image from another node starts in 1.5 s this way, and in 2.5 s if it waits for the disk.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -19,14 +19,14 @@ use super::{ImageRecord, ImageStore};
 use crate::digest::ImageId;
 use crate::reference::Reference;
 
-/// Which list of images there is: another one is another file.
+/// Identifies a version of the image list: every change replaces a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Edition {
     settled: Option<Stamp>,
     fresh: Option<Stamp>,
 }
 
-/// A file, as long as nobody replaces it: its inode, and when it was written in seconds and nanoseconds.
+/// Identifies a file until it is replaced: inode, and mtime in seconds and nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp(u64, i64, i64);
 
@@ -41,20 +41,20 @@ impl Stamp {
 #[derive(Debug, Serialize, Deserialize)]
 struct Fresh {
     boot: String,
-    /// Of the index.json beside which it holds.
+    /// The stamp of the index.json that this file is valid with.
     beside: Option<Stamp>,
     index: Index,
 }
 
 impl ImageStore {
-    /// Which list of images there is; `None` if there is none, or nobody can tell.
+    /// The current version of the image list; `None` if there is none or it cannot be determined.
     #[must_use]
     pub fn edition(&self) -> Option<Edition> {
         let (settled, fresh) = (Stamp::of(&self.index_path()), Stamp::of(&self.fresh_path()));
         (settled.is_some() || fresh.is_some()).then_some(Edition { settled, fresh })
     }
 
-    /// Has everything that is here survive a power cut. Blocks for as long as the disk takes.
+    /// Makes all images durable. Blocks until the disk has synced.
     ///
     /// # Errors
     /// If the store cannot be read or written.
@@ -69,7 +69,7 @@ impl ImageStore {
         }
     }
 
-    /// As [`ImageStore::settle`], but only if the disk need not have this image yet: for who counts on it after a power cut.
+    /// As [`ImageStore::settle`], but only if this image is unsynced. For callers that need it to survive power loss.
     ///
     /// # Errors
     /// As [`ImageStore::settle`].
@@ -81,7 +81,7 @@ impl ImageStore {
         if is_fresh { self.settle() } else { Ok(()) }
     }
 
-    /// Enters an image as [`ImageStore::commit_image`] does, and leaves it to [`ImageStore::settle`] to wait for the disk.
+    /// Records an image as [`ImageStore::commit_image`] does, but leaves syncing to [`ImageStore::settle`].
     pub(crate) fn commit_fresh(
         &self,
         id: &ImageId,
@@ -90,7 +90,7 @@ impl ImageStore {
     ) -> Result<(), StoreError> {
         let boot = boot_id();
         if boot.is_empty() {
-            // It would never be believed.
+            // Without a boot id, `fresh.json` would never be valid.
             return self.commit_image(id, record, names);
         }
         let _lock = self.lock_exclusive()?;
@@ -100,13 +100,13 @@ impl ImageStore {
         index.enter(id, record, names);
         let fresh = Fresh { boot, beside: Stamp::of(&self.index_path()), index };
         store(&self.fresh_path(), &fresh, Durability::Volatile)?;
-        // Without it nothing could be removed on a full disk: whoever does takes all this over.
+        // Reserve space, or removal would fail on a full disk: it rewrites index.json with all these entries.
         let all = serde_json::to_vec_pretty(&self.read_index()?).unwrap_or_default();
         reserve(&self.index_path(), all.len());
         Ok(())
     }
 
-    /// What stands beside index.json and holds. Under the store's lock.
+    /// Reads the unsynced entries, if they are still valid. The caller holds the store's lock.
     pub(super) fn fresh(&self) -> Result<Option<Index>, StoreError> {
         let path = self.fresh_path();
         let bytes = match fs::read(&path) {
@@ -126,7 +126,7 @@ impl ImageStore {
         self.root.join("fresh.json")
     }
 
-    /// Waits until the disk has what was written.
+    /// Syncs the store's file system.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         let root = fs::File::open(&self.root).during("open", &self.root)?;
         rustix::fs::syncfs(&root).map_err(std::io::Error::from).during("sync", &self.root)

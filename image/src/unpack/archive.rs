@@ -115,7 +115,7 @@ impl<R: BufRead> Archive<R> {
         }
     }
 
-    /// Hands the data of the current entry over piece by piece: at most `length` bytes of it.
+    /// Passes at most `length` bytes of the current entry's data to `sink`, in chunks.
     pub(super) fn read_data(
         &mut self,
         length: u64,
@@ -136,7 +136,7 @@ impl<R: BufRead> Archive<R> {
         Ok(())
     }
 
-    /// What follows the archive: padding, to be read to its end for the digest's sake.
+    /// Reads the padding after the end of the archive, because the digest covers it.
     pub(super) fn finish(mut self, bytes_max: u64) -> Result<(), UnpackError> {
         let mut read = 0;
         loop {
@@ -243,21 +243,21 @@ impl<R: BufRead> Archive<R> {
         let (size, sparse) = match (&pax.sparse, header.entry_type()) {
             (None, EntryType::GNUSparse) => self.sparse_runs(header, size).map(|(size, runs)| (size, Some(runs)))?,
             (None, _) => {
-                // Of links and devices the size means nothing, and no data follows.
+                // The size field of links and devices is ignored, and no data follows.
                 self.expect_data(if kind == Kind::File { size } else { 0 })?;
                 (size, None)
             }
             (Some(sparse), EntryType::Regular | EntryType::Continuous) if kind == Kind::File => {
                 (sparse.size(size), Some(self.pax_sparse_runs(sparse, size)?))
             }
-            (Some(_), _) => return Err(malformed("the records of a sparse file describe what is none")),
+            (Some(_), _) => return Err(malformed("sparse file records describe an entry that is not a regular file")),
         };
         if size > FILE_BYTES_MAX {
             return Err(UnpackError::Limit { reason: format!("entry {:?} has {size} bytes", display_name(&path)) });
         }
         let owner = |pax: Option<u64>, field: &[u8], value: io::Result<u64>| -> Result<u32, UnpackError> {
             let id = pax.map_or_else(|| number(field, value), Ok)?;
-            // The last one means "no change" to chown(2).
+            // `u32::MAX` means "no change" to chown(2).
             u32::try_from(id).ok().filter(|id| *id != u32::MAX).ok_or_else(|| UnpackError::Refused {
                 entry: display_name(&path),
                 reason: format!("its owner {id} is out of range"),
@@ -303,7 +303,7 @@ impl<R: BufRead> Archive<R> {
         Ok((size, runs))
     }
 
-    /// The map of a sparse file that PAX records describe; what is left of its data belongs to its parts.
+    /// Reads the map of a PAX sparse file; the entry's remaining data is the content of its runs.
     fn pax_sparse_runs(&mut self, sparse: &Sparse, stored: u64) -> Result<Runs, UnpackError> {
         self.expect_data(stored)?;
         let runs = if sparse.has_map_in_data()? { self.sparse_map()? } else { sparse.runs()? };
@@ -354,7 +354,7 @@ fn one_of(gnu: Option<Vec<u8>>, pax: Option<Vec<u8>>) -> Result<Option<Vec<u8>>,
 
 fn entry_kind(kind: EntryType, path: &[u8]) -> Result<Kind, UnpackError> {
     Ok(match kind {
-        // Before POSIX a directory was a file whose name ends so.
+        // In pre-POSIX archives a directory is a file whose name ends in a slash.
         EntryType::Regular if kind.as_byte() == 0 && path.ends_with(b"/") => Kind::Directory,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => Kind::File,
         EntryType::Link => Kind::HardLink,
@@ -372,7 +372,7 @@ fn entry_kind(kind: EntryType, path: &[u8]) -> Result<Kind, UnpackError> {
 
 fn add_runs(runs: &mut Vec<(u64, u64)>, headers: &[GnuSparseHeader]) -> Result<(), UnpackError> {
     for header in headers.iter().filter(|header| !header.is_empty()) {
-        let number = |value: io::Result<u64>| value.map_err(|_| malformed("a sparse file's map is not numbers"));
+        let number = |value: io::Result<u64>| value.map_err(|_| malformed("a sparse file's map is not numeric"));
         runs.push((number(header.offset())?, number(header.length())?));
     }
     Ok(())

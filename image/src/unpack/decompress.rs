@@ -1,7 +1,7 @@
-//! Decompression and the diff id, in a thread of their own.
+//! Decompresses a layer and computes its diff id, on a separate thread from the file writer.
 //!
-//! Which compression it is, is read from the first bytes: media types are often wrong. Pieces go through
-//! a bounded channel to the thread that writes files, and their buffers come back to be filled again.
+//! The compression is detected from the first bytes, because media types are often wrong. Chunks go through a bounded
+//! channel to the thread that writes files, and their buffers are returned for reuse.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
@@ -31,7 +31,7 @@ pub(crate) struct PieceReader {
     position: usize,
 }
 
-/// A channel for decompressed pieces: at most two megabytes are under way.
+/// A channel for decompressed chunks, with at most two megabytes in flight.
 pub(crate) fn pieces() -> (PieceSender, PieceReader) {
     let (full_sender, full_receiver) = sync_channel(PIECES_MAX);
     let (empty_sender, empty_receiver) = channel();
@@ -50,8 +50,8 @@ pub(crate) enum Decoded {
     Abandoned,
 }
 
-/// A stream without its compression, and whether it had none. The source is not read further than the end of the
-/// compressed data, but for what is buffered.
+/// Returns the decompressed stream and whether the source was uncompressed. Apart from buffering, the source is not
+/// read past the end of the compressed data.
 pub(crate) fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + 'a>, bool), UnpackError> {
     let mut source = BufReader::with_capacity(COMPRESSED_BUFFER_BYTES, source);
     let mut start = Vec::with_capacity(6);
@@ -69,7 +69,7 @@ pub(crate) fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + '
     }
 }
 
-/// Decompresses a stream into pieces. Of one that is plain already the digest is computed if `always` says so.
+/// Decompresses a stream into the channel. An uncompressed stream is hashed only if `always` is set.
 pub(crate) fn decode(source: impl Read, sender: &PieceSender, always: bool) -> Result<Decoded, UnpackError> {
     let (mut decoder, is_plain) = decompress(source)?;
     let mut hasher = (always || !is_plain).then(Hasher::new);

@@ -1,4 +1,4 @@
-//! What can be wrong with a layer's archive.
+//! Errors from unpacking a layer archive.
 
 use std::io;
 
@@ -69,7 +69,7 @@ pub enum UnpackError {
 }
 
 impl UnpackError {
-    /// What kind of failure this is: whether the layer cannot be had from this archive, or only not on this machine.
+    /// The error kind, which distinguishes a bad archive from a problem of this host.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -79,7 +79,7 @@ impl UnpackError {
             | UnpackError::Limit { .. }
             | UnpackError::Decompress(_) => ErrorKind::BadArgument,
             UnpackError::Compression { .. } => ErrorKind::NotSupported,
-            // A name that no file can have comes from the archive, every other refusal from the machine.
+            // An invalid file name is the archive's fault; any other write error is the host's.
             UnpackError::Write { source, .. } => match source.kind() {
                 io::ErrorKind::InvalidFilename | io::ErrorKind::InvalidInput => ErrorKind::BadArgument,
                 _ => ErrorKind::Internal,

@@ -1,4 +1,5 @@
-//! The files of an archive that is no layer but holds some, as `load` is given them. Nothing is written by their names.
+//! Streams the files of an image archive given to `load`, which contains layers. Entry names are never used as paths to
+//! write to.
 
 use std::io::{self, BufRead, Read};
 
@@ -6,7 +7,7 @@ use super::archive::{Archive, Kind};
 use super::error::{UnpackError, display_name};
 use super::write::steps;
 
-/// How many files are looked at.
+/// The maximum number of entries read.
 const FILES_MAX: usize = 100_000;
 
 /// An archive of files, one after the other. Reading it reads the data of the file that was listed last.
@@ -20,7 +21,7 @@ pub(crate) struct Files<R> {
 pub(crate) struct ListedFile {
     /// From the archive's root, without `.` and `..`.
     pub(crate) name: String,
-    /// Of a link: which file it means.
+    /// The target, if it is a link.
     pub(crate) target: Option<String>,
     /// In bytes.
     pub(crate) size: u64,
@@ -51,7 +52,9 @@ impl<R: BufRead> Files<R> {
                     let path = [directory.as_bytes(), &entry.link].join(&b'/');
                     Some(normal(&path).map_err(refused)?)
                 }
-                Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => return Err(refused("it is no file")),
+                Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => {
+                    return Err(refused("it is not a regular file"));
+                }
             };
             return Ok(Some(ListedFile { name, target, size: entry.size }));
         }
@@ -75,7 +78,7 @@ impl<R: BufRead> Read for Files<R> {
     }
 }
 
-/// Whether a file that begins so is an archive, compressed or not. One header is enough to tell.
+/// Whether these first bytes of a file start a tar archive, compressed or not. One header is enough.
 pub(crate) fn is_archive(start: &[u8]) -> bool {
     match super::decompress(start) {
         Ok((_, is_plain)) => !is_plain || Archive::new(start).header().is_ok(),
@@ -84,5 +87,5 @@ pub(crate) fn is_archive(start: &[u8]) -> bool {
 }
 
 fn normal(path: &[u8]) -> Result<String, &'static str> {
-    String::from_utf8(steps(path)?.join(&b'/')).map_err(|_| "its name is no text")
+    String::from_utf8(steps(path)?.join(&b'/')).map_err(|_| "its name is not valid UTF-8")
 }

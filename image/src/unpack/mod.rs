@@ -1,4 +1,4 @@
-//! From a layer's archive to a directory that overlayfs can use.
+//! Unpacks a layer archive into a directory that overlayfs can use.
 //!
 //! ```text
 //! compressed stream ─► [decompress: gzip, zstd, none; diff id] ─► [archive: entries] ─► [write, in tree]
@@ -12,7 +12,7 @@
 //!   `trusted.overlay.opaque` (`user.overlay.opaque` for an ordinary user); attributes of that family in the archive are
 //!   dropped.
 //!
-//! Called by the pull, into a directory that no one sees until it is complete.
+//! Called by pull, with a directory that stays private until it is complete.
 
 mod archive;
 mod decompress;

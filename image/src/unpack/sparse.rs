@@ -1,11 +1,12 @@
-//! Sparse files as PAX records describe them (`GNU.sparse.*`): GNU tar's versions 0.0, 0.1 and 1.0.
+//! Parses PAX sparse file records (`GNU.sparse.*`): GNU tar's versions 0.0, 0.1 and 1.0.
 //!
-//! Go's `archive/tar` decides what they mean. What it takes for an ordinary file, a version that it does not know, is refused.
+//! They are interpreted as by Go's `archive/tar`, except that an unknown version, which Go treats as an ordinary file,
+//! is rejected.
 
 use super::archive::{ascii_number, malformed};
 use super::error::UnpackError;
 
-/// Parts of one file, in memory while it is written.
+/// The maximum number of data runs in one file; they are held in memory while it is written.
 pub(super) const RUNS_MAX: usize = 1 << 16;
 
 /// Where the data belongs, as offset and length.
@@ -27,7 +28,7 @@ pub(super) struct Sparse {
 impl Sparse {
     /// Takes one record; `key` comes after `GNU.sparse.`.
     pub(super) fn record(&mut self, key: &[u8], value: &[u8]) -> Result<(), UnpackError> {
-        let number = |value: &[u8]| ascii_number(value).ok_or_else(|| malformed("a sparse file's map is not numbers"));
+        let number = |value: &[u8]| ascii_number(value).ok_or_else(|| malformed("a sparse file's map is not numeric"));
         match key {
             b"major" => self.version[0] = Some(number(value)?),
             b"minor" => self.version[1] = Some(number(value)?),
@@ -68,7 +69,7 @@ impl Sparse {
         let runs = pairs(&self.map)?;
         match self.parts {
             Some(parts) if parts != runs.len() as u64 => {
-                Err(malformed("a sparse file's map has another length than it says"))
+                Err(malformed("a sparse file's map does not have its declared length"))
             }
             _ => Ok(runs),
         }
@@ -83,7 +84,7 @@ pub(super) struct MapReader {
 }
 
 impl MapReader {
-    /// Takes a block. The map, once it is whole; the rest of its last block means nothing.
+    /// Consumes one block. Returns the map once it is complete; the rest of its last block is padding.
     pub(super) fn block(&mut self, block: &[u8]) -> Result<Option<Runs>, UnpackError> {
         for byte in block {
             if *byte != b'\n' {
@@ -91,7 +92,7 @@ impl MapReader {
                 continue;
             }
             let number = ascii_number(&std::mem::take(&mut self.digits));
-            self.numbers.push(number.ok_or_else(|| malformed("a sparse file's map is not numbers"))?);
+            self.numbers.push(number.ok_or_else(|| malformed("a sparse file's map is not numeric"))?);
             let parts =
                 usize::try_from(self.numbers[0]).ok().filter(|parts| *parts <= RUNS_MAX).ok_or_else(too_many)?;
             if self.numbers.len() == 1 + 2 * parts {
@@ -101,7 +102,7 @@ impl MapReader {
         // No number is as long as a block.
         match self.digits.len() < block.len() {
             true => Ok(None),
-            false => Err(malformed("a sparse file's map is not numbers")),
+            false => Err(malformed("a sparse file's map is not numeric")),
         }
     }
 }

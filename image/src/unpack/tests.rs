@@ -327,7 +327,7 @@ fn hostile_sparse_files_are_refused() {
     check_refused(mapped("100", "18446744073709551615,3", "abc"), "out of order");
     check_refused(mapped("100", "0,3", "abcdef"), "do not add up");
     check_refused(mapped("100", "0,3,4", "abc"), "out of order");
-    check_refused(mapped("100", "0,x", "abc"), "not numbers");
+    check_refused(mapped("100", "0,x", "abc"), "not numeric");
     check_refused(mapped("1152921504606846976", "0,3", "abc"), "exceeds a limit");
     check_refused(mapped("9", "0,0,".repeat(70_000).trim_end_matches(','), ""), "too many parts");
     let in_data = |data: &str| {
@@ -338,12 +338,12 @@ fn hostile_sparse_files_are_refused() {
     let block = |text: &str| format!("{text}{}", "\0".repeat(512 - text.len()));
     check_refused(in_data("1\n0\n3\nabc"), "ends in its map");
     check_refused(in_data(&block("4000000000\n")), "too many parts");
-    check_refused(in_data(&block("-1\n")), "not numbers");
-    check_refused(in_data(&"1".repeat(2048)), "not numbers");
+    check_refused(in_data(&block("-1\n")), "not numeric");
+    check_refused(in_data(&"1".repeat(2048)), "not numeric");
     check_refused(in_data(&block("2\n0\n3\n1\n3\n")), "out of order");
     let records = [("GNU.sparse.map", b"0,0".as_slice()), ("GNU.sparse.offset", b"0")];
     check_refused(Builder::default().pax(&records).file("a", ""), "out of order");
-    check_refused(Builder::default().pax(&[("GNU.sparse.map", b"0,0")]).symlink("a", "b"), "what is none");
+    check_refused(Builder::default().pax(&[("GNU.sparse.map", b"0,0")]).symlink("a", "b"), "not a regular file");
     check_refused(Builder::default().pax(&[("GNU.sparse.numbytes", b"0")]).file("a", ""), "out of order");
 }
 

@@ -1,8 +1,8 @@
-//! A directory tree that paths cannot leave.
+//! Path resolution confined to a root directory, which prevents path traversal and symlink escapes.
 //!
-//! Every step of a path is one `openat(2)` of one name with `O_NOFOLLOW`, so no kernel feature newer than
-//! 2.6 is needed and no one can exchange a step for a link in between. Links met on the way are followed
-//! here, by name: absolute ones from the tree's own root on. Those that lead above it are refused.
+//! Each path component is one `openat(2)` with `O_NOFOLLOW`, so no kernel feature newer than 2.6 is needed and a
+//! component cannot be swapped for a symlink in between. Symlinks are resolved here, by name: absolute ones from the
+//! tree's root. Those that point above the root are rejected.
 //!
 //! The directories of the last path stay open: archives list neighbours together, so the next path
 //! usually needs no step at all. The stack holds real directories only, never a link.
@@ -81,7 +81,7 @@ impl Tree {
                 Err(Errno::NOENT) if create => {
                     fs::mkdirat(self.top(), name.as_slice(), Mode::from_raw_mode(0o755))?;
                     let made = self.open_child(&name)?;
-                    // The umask of whoever pulls has no say.
+                    // Ignore the process's umask.
                     fs::fchmod(&made, Mode::from_raw_mode(0o755))?;
                     Ok(made)
                 }
@@ -109,7 +109,7 @@ impl Tree {
         fs::openat(self.top(), name, directory_flags(), Mode::empty())
     }
 
-    /// Puts where a link leads before what is left of the path.
+    /// Prepends a symlink's target to the remaining path components.
     fn follow(&mut self, name: &[u8], links: usize, pending: &mut VecDeque<Vec<u8>>) -> Result<(), WalkError> {
         let target = match fs::readlinkat(self.top(), name, Vec::new()) {
             Ok(target) => target.into_bytes(),
@@ -134,7 +134,7 @@ fn directory_flags() -> OFlags {
     OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
 }
 
-/// Removes whatever has this name, a directory with all that is in it. Nothing is no error.
+/// Removes an entry, recursively if it is a directory. A missing entry is not an error.
 pub(super) fn remove(directory: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
     match fs::unlinkat(directory, name, AtFlags::empty()) {
         Err(Errno::NOENT) => Ok(()),

@@ -1,7 +1,7 @@
 //! Writes the entries of an archive into a tree.
 //!
-//! What the entries mean is decided as moby's `pkg/archive` does. Ownership, then attributes, then mode:
-//! each clears what follows it otherwise. Times of directories come last, when nothing is put into them.
+//! Entries are interpreted as by moby's `pkg/archive`. Ownership is set first, then xattrs, then mode: each would
+//! otherwise clear the later ones. Directory mtimes are set last, once nothing more is written into them.
 
 use std::io::{self, BufRead};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -20,10 +20,10 @@ const ENTRIES_MAX: u64 = if cfg!(test) { 10_000 } else { 4_000_000 };
 const PATH_BYTES_MAX: usize = 4095;
 /// All directory names together, which are kept until the end, in bytes.
 const DIRECTORY_NAMES_BYTES_MAX: usize = 128 << 20;
-/// What is left free for the rest of the system: this part of the file system, and at most so many bytes.
+/// Free space to leave for the rest of the system: this fraction of the file system, up to the maximum below.
 const RESERVE_PART: u64 = 64;
 const RESERVE_BYTES_MAX: u64 = 32 << 20;
-/// How much is written between two looks at the free space, in bytes.
+/// Bytes written between two checks of the free space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 /// Zeros after the end of the archive: writers pad to their block size.
 const PADDING_BYTES_MAX: u64 = 16 << 20;
@@ -31,7 +31,7 @@ const PADDING_BYTES_MAX: u64 = 16 << 20;
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
 const OPAQUE_MARKER: &[u8] = b".wh..wh..opq";
 const AUFS_PREFIX: &[u8] = b".wh..wh.";
-/// Where aufs keeps the files that have several names: as the first of them, which is not one of the image's.
+/// The directory in which aufs stores the targets of hard links. It is not part of the image.
 const AUFS_LINKS: &[u8] = b".wh..wh.plnk";
 
 /// Unpacks an archive into an empty directory, and returns the size of its files in bytes.
@@ -60,12 +60,12 @@ pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackErr
     writer.finish()
 }
 
-/// Whose the files become.
+/// Which owner unpacked files get.
 #[derive(Debug, Clone, Copy)]
 enum Owners {
-    /// Those whom the archive names.
+    /// The uid and gid in the archive.
     Named,
-    /// Whoever unpacks it: in his user namespace, there is nobody else.
+    /// The unpacking user, whose user namespace maps only one id.
     Caller,
 }
 
@@ -94,7 +94,7 @@ struct Writer {
     next_check: u64,
 }
 
-/// Splits a name into steps; `..` is taken by name, and not above the root.
+/// Splits a name into path components; `..` is resolved lexically and may not go above the root.
 pub(super) fn steps(name: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
     if name.contains(&0) {
         return Err("its name contains a zero byte");
@@ -352,7 +352,7 @@ impl Writer {
         let made = replacing(parent, name, || fs::mknodat(parent, name, kind, Mode::empty(), device));
         if made == Err(Errno::PERM) && kind != FileType::Fifo {
             // In a user namespace devices cannot be made; images carry them without needing them.
-            tracing::debug!(entry = %display_name(&entry.path), "device left out");
+            tracing::debug!(entry = %display_name(&entry.path), "skipping device node: not permitted");
             return Ok(());
         }
         made.and_then(|()| chown(parent, name, entry, owners))
@@ -389,19 +389,19 @@ fn write_error(operation: &'static str, entry: &Entry, errno: Errno) -> UnpackEr
     UnpackError::Write { operation, entry: display_name(&entry.path), source: explained(entry, errno) }
 }
 
-/// Of an owner whom a user namespace does not know, the kernel only says that something is invalid.
+/// The kernel returns only EINVAL for an owner that is not mapped in the user namespace; this explains it.
 fn explained(entry: &Entry, errno: Errno) -> io::Error {
     let is_known = || IdMap::of_users().contains(entry.uid) && IdMap::of_groups().contains(entry.gid);
     if errno != Errno::INVAL || is_known() {
         return errno.into();
     }
     io::Error::other(format!(
-        "you have no id for its owner {}:{}: larger ranges in /etc/subuid and /etc/subgid give you one",
+        "its owner {}:{} is not mapped in your user namespace: enlarge your ranges in /etc/subuid and /etc/subgid",
         entry.uid, entry.gid
     ))
 }
 
-/// Tries to make something; if its name is taken, removes what has it and tries again.
+/// Runs `make`; if the name exists, removes that entry and tries again.
 fn replacing<T>(parent: BorrowedFd<'_>, name: &[u8], make: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
     match make() {
         Err(Errno::EXIST) => {
@@ -461,8 +461,8 @@ fn apply(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result<(), Unpa
     fs::fchmod(file, Mode::from_raw_mode(entry.mode)).map_err(|errno| write_error("set the mode of", entry, errno))
 }
 
-/// Which extended attributes an image may bring. The others steer this machine, not the container:
-/// `trusted.overlay.*` would open other directories of the host to it, labels are set when mounting.
+/// Which extended attributes an image may set. The others affect the host, not the container: `trusted.overlay.*` would
+/// expose other host directories, and labels are set at mount time.
 fn is_kept(name: &[u8]) -> bool {
     let kept = name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_");
     kept && !name.starts_with(b"user.overlay.") && !name.contains(&0)

@@ -1,4 +1,4 @@
-//! Images out of archives and into them: docker's old format, OCI's layout, damaged and hostile ones, kills.
+//! Tests of image load and save: Docker's legacy format, the OCI layout, damaged and malicious archives, and kills.
 
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
@@ -272,7 +272,7 @@ fn damaged_and_hostile_archives_are_refused() {
     refused(&archive(&[("etc/passwd", Some(b"root"))]), "a file system is taken by 'skep import'");
     refused(&archive(&[("repositories", Some(b"{}"))]), "the format of docker before 1.10");
     refused(&raw_archive(&[(tar::EntryType::Regular, "../x", "")]), "its name leads above the root");
-    refused(&raw_archive(&[(tar::EntryType::Char, "manifest.json", "")]), "it is no file");
+    refused(&raw_archive(&[(tar::EntryType::Char, "manifest.json", "")]), "it is not a regular file");
     refused(&raw_archive(&[(tar::EntryType::Symlink, "manifest.json", "/etc/passwd")]), "etc/passwd is missing");
     refused(&archive(&[("manifest.json", Some(b"[{}]"))]), "manifest.json is malformed");
     // As much as is kept of documents; their names are too much.

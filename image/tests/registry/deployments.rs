@@ -84,7 +84,7 @@ async fn only_content_with_a_digest_is_redirected_from_https_to_http() {
     pull_app(&options).await.unwrap();
     assert!(storage.seen().len() == 4 && storage.seen().iter().all(|seen| seen.authorization.is_none()));
     redirecting("/manifests/latest");
-    assert!(pull_app(&options).await.unwrap_err().contains("gives up encryption"));
+    assert!(pull_app(&options).await.unwrap_err().contains("downgrades https to http"));
 }
 
 #[tokio::test]

@@ -108,7 +108,7 @@ async fn a_token_server_that_fails_is_named() {
     let error = refused(&registry).await;
     assert_eq!(error, format!("registry {} answered 500 to its token server's GET /token", registry.address));
     registry.fault(|_, _| Some(challenge("Bearer realm=\"file:///etc/passwd\"")));
-    assert!(refused(&registry).await.contains("is not reached by http"));
+    assert!(refused(&registry).await.contains("is not an http or https URL"));
     registry.fault(|_, _| Some(challenge("Bearer realm=\"http://169.254.169.254/latest/api/token\"")));
     assert!(refused(&registry).await.contains("is refused: it is an address of this machine's cloud"));
     // A challenge without end.
@@ -457,7 +457,7 @@ async fn redirects_that_lead_nowhere_are_refused() {
     registry.fault(|_, _| Some(redirect("file:///etc/passwd")));
     assert_eq!(
         refused(&registry).await,
-        format!("registry {host} redirects to file:///etc/passwd, which is refused: it is not reached by http")
+        format!("registry {host} redirects to file:///etc/passwd, which is refused: it is not an http or https URL")
     );
 }
 

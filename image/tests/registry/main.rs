@@ -1,4 +1,4 @@
-//! The crate against registries in this process: honest ones and all others.
+//! Integration tests against in-process registries, both conforming and faulty.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
 
 mod archives;

@@ -1,4 +1,4 @@
-//! Pulling from others than registries, honest and not.
+//! Tests of pulling from peer nodes, both well-behaved and malicious.
 
 use std::io::{self, Read};
 use std::sync::Arc;

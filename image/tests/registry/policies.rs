@@ -1,4 +1,4 @@
-//! Pulling where a policy says what has to be signed.
+//! Tests of pulling under a signature verification policy.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Pushing to registries that work, and to such as break off, take little at once, or send one elsewhere.
+//! Tests of pushing, including to registries that drop connections, limit the request size or redirect.
 
 use axum::http::{StatusCode, header};
 use axum::response::Response;

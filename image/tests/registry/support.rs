@@ -1,4 +1,4 @@
-//! A registry in this process that can be told to misbehave, and images to put into it.
+//! An in-process mock registry with fault injection, and test images for it.
 
 use std::collections::HashMap;
 use std::io::Write;

@@ -11,10 +11,10 @@ use super::zones::Zones;
 /// Seconds for which a client may keep an answer; short, since tasks come and go.
 const TTL_S: u32 = 5;
 
-/// Largest UDP answer to a client that says nothing about its buffer (RFC 1035, section 4.2.1).
+/// Largest UDP response to a client that does not advertise a buffer size (RFC 1035, section 4.2.1).
 pub(super) const UDP_PAYLOAD_MIN: u16 = 512;
-/// Largest UDP answer that we send to anyone. It goes over the loopback; HAProxy has room for so much, and takes no addresses from a
-/// truncated one.
+/// Largest UDP response sent to any client. It goes over loopback; HAProxy accepts this much, and ignores the addresses
+/// in a truncated response.
 const UDP_PAYLOAD_MAX: u16 = 8192;
 
 /// How the message came, which bounds the answer.
@@ -27,16 +27,17 @@ pub(super) enum Transport {
 #[derive(Debug)]
 pub(super) enum Outcome {
     Reply(Vec<u8>),
-    /// The machine's own name servers may know more. With what is answered if they do not, for a name of ours.
+    /// Forward to the host's name servers. For a local name, includes the fallback response in case they have no
+    /// answer.
     Forward(Message, Option<Vec<u8>>),
-    /// Not a question at all.
+    /// Not a query.
     Drop,
 }
 
 /// Length of a message's header (RFC 1035, section 4.1.1).
 const HEADER_LENGTH: usize = 12;
 
-/// The first question of a message, as it is written: name, type and class. Questions come first, so no name is shortened.
+/// The raw first question of a message: name, type and class. Questions come first, so the name is not compressed.
 pub(super) fn question(message: &[u8]) -> Option<&[u8]> {
     let mut end = HEADER_LENGTH;
     loop {
@@ -49,12 +50,12 @@ pub(super) fn question(message: &[u8]) -> Option<&[u8]> {
     message.get(HEADER_LENGTH..end + 5)
 }
 
-/// The same for all requests that ask the same.
+/// A key that is equal for all requests with the same question.
 pub(super) fn subject(request: &[u8]) -> Vec<u8> {
     question(request).unwrap_or_default().to_ascii_lowercase()
 }
 
-/// Whether an answer says that this server could not help, and another may.
+/// Whether a response is SERVFAIL, NOTIMP or REFUSED, so that another server may be tried.
 pub(super) fn is_no_help(answer: &[u8]) -> bool {
     const SERVFAIL: u8 = 2;
     const NOTIMP: u8 = 4;
@@ -62,7 +63,7 @@ pub(super) fn is_no_help(answer: &[u8]) -> bool {
     answer.get(3).is_some_and(|flags| matches!(flags & 0xf, SERVFAIL | NOTIMP | REFUSED))
 }
 
-/// Whether an answer says that there is no such name.
+/// Whether a response is NXDOMAIN.
 pub(super) fn denies_name(answer: &[u8]) -> bool {
     const NXDOMAIN: u8 = 3;
     answer.get(3).is_some_and(|flags| flags & 0xf == NXDOMAIN)
@@ -100,8 +101,8 @@ pub(super) fn answer(request: &[u8], zones: &Zones, turn: usize, transport: Tran
     }
 }
 
-/// Whether a domain of the world may have what a name of ours has not: its mail goes on to where it did. What leads to an
-/// address is ours alone, or clients would come to another than the container.
+/// Whether a public domain shadowed by a local name may have records of this type, such as MX. Types that resolve to an
+/// address are answered only locally, or clients could reach another host than the container.
 fn may_be_others(query: &Query, zones: &Zones) -> bool {
     let leads_to_address = matches!(
         query.query_type(),
@@ -111,14 +112,14 @@ fn may_be_others(query: &Query, zones: &Zones) -> bool {
     !leads_to_address && zones.hides_a_domain(name.strip_suffix('.').unwrap_or(&name))
 }
 
-/// Whether nobody outside of the networks can have an answer, so that nobody there is asked.
+/// Whether only the container networks can have an answer, so that the query is not forwarded.
 fn is_ours(query: &Query, zones: &Zones) -> bool {
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
     if let Some(address) = reverse_address(name) {
         return zones.has(address);
     }
-    // What is said about a host is asked for below it (RFC 8552).
+    // Underscored labels hold attributes of the host name after them (RFC 8552).
     let mut host = name;
     while let Some((_, rest)) = host.split_once('.').filter(|_| host.starts_with('_')) {
         host = rest;
@@ -126,7 +127,7 @@ fn is_ours(query: &Query, zones: &Zones) -> bool {
     zones.is_ours(host) || zones.lookup(host).is_some() && !zones.hides_a_domain(host)
 }
 
-/// An answer that says that nobody could be asked.
+/// An error response, for when no upstream server could be queried.
 pub(super) fn failure(request: &Message, code: ResponseCode, transport: Transport) -> Vec<u8> {
     match reply(request, code, Vec::new(), transport) {
         Outcome::Reply(bytes) => bytes,
@@ -134,7 +135,7 @@ pub(super) fn failure(request: &Message, code: ResponseCode, transport: Transpor
     }
 }
 
-/// The records of a name of ours; empty for a type that it has not; `None` for other names.
+/// The records of a local name; empty if it has none of that type; `None` for other names.
 fn local(query: &Query, zones: &Zones, turn: usize) -> Option<Vec<Record>> {
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
@@ -186,7 +187,7 @@ fn service_port(name: &str) -> Option<(u16, &str)> {
     Some((port.parse().ok().filter(|_| is_known)?, host))
 }
 
-/// For how long a client may remember that there is no such answer (RFC 2308, section 3).
+/// The SOA record that sets the negative caching time (RFC 2308, section 3).
 fn authority(query: &Query) -> Option<Record> {
     let server = Name::from_ascii("skep.").ok()?;
     let period = TTL_S.cast_signed();
@@ -214,14 +215,14 @@ fn reply(request: &Message, code: ResponseCode, records: Vec<Record>, transport:
     response.metadata.recursion_desired = request.metadata.recursion_desired;
     response.metadata.recursion_available = true;
     response.metadata.response_code = code;
-    // Who asks many at once is refused, and not with all of them.
+    // A request with several questions is rejected; echo only the first.
     response.add_queries(request.queries.first().cloned());
     if records.is_empty() && matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
         response.add_authorities(request.queries.first().and_then(authority));
     }
     response.add_answers(records);
     if request.edns.is_some() {
-        // Who speaks it is answered in it, even with nothing to say (RFC 6891, section 6.1.1).
+        // An EDNS request gets an EDNS response, even without options (RFC 6891, section 6.1.1).
         let mut edns = Edns::new();
         edns.set_max_payload(UDP_PAYLOAD_MAX);
         response.set_edns(edns);
@@ -237,8 +238,8 @@ fn reply(request: &Message, code: ResponseCode, records: Vec<Record>, transport:
     }
 }
 
-/// As much as fits. The client asks again over TCP (RFC 1035, section 4.2.1; RFC 7766, section 5), or takes what there is:
-/// some C libraries know no TCP.
+/// Truncates a response to the records that fit. The client retries over TCP (RFC 1035, section 4.2.1; RFC 7766,
+/// section 5), or uses them as they are: some C libraries lack TCP support.
 fn truncated(mut response: Message, limit: usize) -> Option<Vec<u8>> {
     response.metadata.truncation = true;
     let answers = std::mem::take(&mut response.answers);
@@ -260,7 +261,7 @@ pub(super) fn payload_limit(request: &Message) -> u16 {
     request.edns.as_ref().map_or(UDP_PAYLOAD_MIN, |edns| edns.max_payload().clamp(UDP_PAYLOAD_MIN, UDP_PAYLOAD_MAX))
 }
 
-/// FORMERR with the id of what cannot be read, so that the asker need not wait; responses are never answered.
+/// FORMERR with the id of an unparsable request, so that the client need not wait; responses are never answered.
 fn malformed(request: &[u8]) -> Outcome {
     const RESPONSE_BIT: u8 = 0x80;
     match request {

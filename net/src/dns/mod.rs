@@ -1,4 +1,4 @@
-//! Names of containers and services: record files, and the server at 127.0.0.11 of each container.
+//! DNS for containers and services: record files, and each container's embedded server at 127.0.0.11.
 //!
 //! ```text
 //! connect / apply_node ─write→ RUN_ROOT/dns/NETWORK.json ─re-read on change→ Zones ─┐

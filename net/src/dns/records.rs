@@ -29,7 +29,7 @@ pub struct RecordFile {
     /// The network's name: `NAME.NETWORK` is answered too.
     #[serde(default)]
     pub network: String,
-    /// Whose addresses nobody else knows names for.
+    /// The network's subnets; reverse lookups in them are not forwarded.
     #[serde(default)]
     pub subnets: Vec<IpNet>,
     /// Whether it has services, whose tasks are `tasks.SERVICE`.
@@ -47,7 +47,7 @@ pub struct Answer {
     /// Whether a resolver answers them in a random order.
     #[serde(default)]
     pub shuffled: bool,
-    /// Those of the addresses whose owners have another name first.
+    /// The addresses for which this name is an alias rather than the primary name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub alias_of: BTreeSet<IpAddr>,
 }
@@ -75,7 +75,7 @@ impl RecordFile {
         answer.shuffled = answer.addresses.len() > 1;
     }
 
-    /// Adds an address to somebody's own name, which comes first, and to his aliases.
+    /// Adds an address to each name. The first is the primary name, the rest are aliases.
     pub(crate) fn add_names(&mut self, names: impl IntoIterator<Item = impl AsRef<str>>, address: impl Into<IpAddr>) {
         let (address, mut own) = (address.into(), None);
         for name in names.into_iter().map(|name| name.as_ref().to_ascii_lowercase()) {
@@ -91,8 +91,8 @@ impl RecordFile {
         self.records.entry(name.to_ascii_lowercase()).or_default();
     }
 
-    /// Has the names of `after` take the place of those of `before`, and returns the answers that are others then. What other
-    /// owners of a name have added stays, and so does a name without addresses that `stays`.
+    /// Replaces the records of `before` with those of `after`, and returns the changed answers. Addresses that other
+    /// owners added to a name remain, as does a name without addresses for which `stays` is true.
     pub(crate) fn exchange(
         &mut self,
         before: &Self,
@@ -123,7 +123,7 @@ impl RecordFile {
         changes
     }
 
-    /// Takes in what has changed.
+    /// Applies a delta.
     pub(super) fn amend(&mut self, amendments: Vec<Amendment<String, Answer>>) {
         for (name, answer) in amendments {
             match answer {

@@ -1,11 +1,11 @@
-//! Which of a name's addresses comes first. Each question has a turn of its own: with one for all, a client that asks two things
-//! in a row would get the same of two addresses for ever.
+//! Round-robin DNS: chooses which of a name's addresses comes first. Each question has its own counter: with a shared
+//! one, a client that alternates two queries would always get the same of two addresses.
 
 use std::collections::HashMap;
 
 use super::answer::{self, Transport};
 
-/// So many questions are remembered; then all begin anew.
+/// The maximum number of counters; beyond it all are reset.
 const KEPT_MAX: usize = 256;
 
 /// How often each was asked.
@@ -13,7 +13,7 @@ const KEPT_MAX: usize = 256;
 pub(super) struct Turns(HashMap<(Vec<u8>, Transport), usize>);
 
 impl Turns {
-    /// One more than the last time that this was asked in this way, or than `first`.
+    /// Increments and returns the counter of this question and transport, which starts at `first`.
     pub(super) fn next(&mut self, request: &[u8], transport: Transport, first: impl FnOnce() -> usize) -> usize {
         if self.0.len() > KEPT_MAX {
             self.0.clear();

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 /// The longest message, with its length.
 const MESSAGE_MAX: usize = u16::MAX as usize + 2;
-/// What may wait for a reader before no more is made for it, in octets.
+/// Bytes of pending output above which the peer counts as backlogged.
 pub(super) const OUTGOING_MAX: usize = 128 << 10;
 
 /// A client's connection, or ours to a name server.
@@ -40,7 +40,7 @@ impl Stream {
         !self.outgoing.is_empty()
     }
 
-    /// Whether the other side takes so little of what it is sent that it gets no more.
+    /// Whether the peer reads so slowly that no more output should be queued.
     pub(super) fn is_backlogged(&self) -> bool {
         self.outgoing.len() > OUTGOING_MAX
     }
@@ -51,7 +51,7 @@ impl Stream {
         self.incoming.len() + self.outgoing.len()
     }
 
-    /// Whether the other side has said all that it will say.
+    /// Whether the peer has closed its sending side.
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed
     }

@@ -1,4 +1,4 @@
-//! The machine's own name servers, to which unknown names are forwarded.
+//! Upstream name servers, to which unknown names are forwarded, and tracking of their timeouts.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,19 +10,19 @@ use skep_common::resolv_conf::{ResolvConf, SERVERS_MAX};
 use super::answer;
 use crate::model::names;
 
-/// A server that has left a question unanswered so often gets it last. One datagram may just be lost.
+/// After this many timeouts for a question, a server is tried last for it. A single datagram may just be lost.
 const MISSES_MAX: u32 = 2;
-/// So often it gets that question in its turn all the same.
+/// At this interval such a server is tried in its normal position again.
 const TRIALS_APART: Duration = Duration::from_secs(5);
-/// So many questions are remembered; then all begin anew.
+/// The maximum number of tracked questions; beyond it all are reset.
 const KEPT_MAX: usize = 256;
 
-/// Who is asked for names that are not ours.
+/// Where non-local names are forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Upstream {
-    /// Nobody: the container is on internal networks only, and its questions must not leave the machine.
+    /// Nowhere: the container is on internal networks only, and its queries must not leave the host.
     None,
-    /// These servers, in order, which are asked from where the container is: they may be on one of its networks.
+    /// These servers, in order. They are queried from the container's namespace, as they may be on one of its networks.
     Servers(Vec<SocketAddr>),
     /// The servers that this resolv.conf(5) names at the time of the question.
     ResolvConf(PathBuf),
@@ -33,7 +33,7 @@ impl Upstream {
     pub(super) fn servers(&self) -> Vec<SocketAddr> {
         match self {
             Self::None => Vec::new(),
-            // Ours would ask itself for ever.
+            // The embedded server would forward to itself in a loop.
             Self::Servers(servers) => {
                 servers.iter().copied().filter(|server| server.ip() != names::RESOLVER).take(SERVERS_MAX).collect()
             }
@@ -42,8 +42,8 @@ impl Upstream {
     }
 }
 
-/// Questions that servers have left unanswered: how often, and when they get them in their turn again. A server's silence about one
-/// name says nothing about another, which the next server may not know, or know otherwise.
+/// Timeouts by server and question: their count, and when to probe the server again. A timeout for one name says
+/// nothing about another, which the next server may not know or may resolve differently.
 #[derive(Debug, Default)]
 pub(super) struct Silence(BTreeMap<(SocketAddr, Vec<u8>), (u32, Instant)>);
 
@@ -57,12 +57,13 @@ impl Silence {
         (*misses, *trial) = (misses.saturating_add(1), now + TRIALS_APART);
     }
 
-    /// It has answered one.
+    /// Records that a server responded.
     pub(super) fn heard(&mut self, server: SocketAddr, request: &[u8]) {
         self.0.remove(&(server, answer::subject(request)));
     }
 
-    /// As they are asked now. Else a client that asks often would wait for a dead one each time, until there is no room for more.
+    /// Orders the servers, unresponsive ones last. Otherwise a busy client would wait for a dead server each time and
+    /// exhaust the limit of queries in flight.
     pub(super) fn in_order(&mut self, servers: Vec<SocketAddr>, request: &[u8], now: Instant) -> Vec<SocketAddr> {
         let has_turn = |server: &SocketAddr| match self.0.get_mut(&(*server, answer::subject(request))) {
             Some((misses, _)) if *misses < MISSES_MAX => true,

@@ -13,7 +13,7 @@ use crate::state::delta_file::Stamp;
 #[derive(Debug, Default)]
 pub(super) struct Zones {
     files: Vec<CachedFile>,
-    /// Names of one's own for others, in lower case.
+    /// Link aliases for other containers, in lower case.
     links: BTreeMap<String, String>,
 }
 
@@ -56,7 +56,7 @@ impl Zones {
         }
     }
 
-    /// The answer for a name without final dot: for whom it is a link to, then for itself.
+    /// Looks up a name without final dot: first as a link alias, then as itself.
     pub(super) fn lookup(&self, name: &str) -> Option<&Answer> {
         let linked = self.links.get(&name.to_ascii_lowercase());
         linked.and_then(|name| self.known(name)).or_else(|| self.known(name))
@@ -74,8 +74,8 @@ impl Zones {
         })
     }
 
-    /// Whether a name that nobody has here is nobody else's either: who asks others for it only tells them what it is called.
-    /// A word without a dot may be a machine of the user's, and a network may be called as a domain of the world is.
+    /// Whether an unknown name can only be local, so that forwarding it would just leak it. A single label may be a
+    /// host of the user's, and a network may have the name of a public domain.
     pub(super) fn is_ours(&self, name: &str) -> bool {
         let mut zones = self.files.iter().filter_map(|f| f.records.as_ref());
         let has_tasks = zones.clone().any(|zone| zone.has_services);
@@ -88,7 +88,7 @@ impl Zones {
             || zones.any(|zone| is_on(&zone.network))
     }
 
-    /// Whether a name that somebody has here, as it stands, may be a domain of the world, too.
+    /// Whether a local name may also be a public domain.
     pub(super) fn hides_a_domain(&self, name: &str) -> bool {
         let mut zones = self.files.iter().filter_map(|f| f.records.as_ref());
         let is_known =
@@ -112,15 +112,14 @@ impl Zones {
             zone.records
                 .iter()
                 .filter(|(name, answer)| is_alone(answer) && !name.starts_with("tasks."))
-                // Who has written the file may not have told aliases: of those, the longest says most.
+                // The file's writer may not have marked aliases; then the longest name is the most informative.
                 .max_by_key(|(name, answer)| (!answer.alias_of.contains(&address), name.len()))
                 .map(|(name, _)| format!("{name}.{}", zone.network))
         })
     }
 }
 
-/// Whether the world may have a domain of this name: the top-level ones are letters only, or another alphabet's in such
-/// (RFC 5890).
+/// Whether the name could be a public domain: top-level domains are letters only, or punycode (RFC 5890).
 fn may_be_a_domain(name: &str) -> bool {
     let name = name.rsplit_once('.').map_or(name, |(_, top)| top);
     name.starts_with("xn--") || name.bytes().all(|byte| byte.is_ascii_alphabetic())

@@ -1,7 +1,8 @@
-//! firewalld: its table rejects what comes from links that are in none of its zones, and no other table can overrule that. So it
-//! is asked to have the bridges in the zone that lets everything through, as by docker.
+//! Adds bridges to firewalld's trusted zone, as Docker does. firewalld's table rejects traffic from links that are in
+//! no zone, and no other table can override that.
 //!
-//! Used after each change that may bring a bridge, and when a network goes. Invariant: a bridge that somebody has put into a zone stays there.
+//! Used after each change that may create a bridge, and when a network is removed. Invariant: a bridge that an
+//! administrator has put into a zone stays there.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::kernel::nft::foreign;
 pub(crate) const TABLE: &str = "firewalld";
 /// The zone that lets everything through.
 pub(crate) const TRUSTED: &str = "trusted";
-/// How long it may take to answer: containers wait.
+/// The D-Bus timeout; short, because containers wait for it.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 const ZONES: Object = Object {
@@ -23,8 +24,8 @@ const ZONES: Object = Object {
     interface: "org.fedoraproject.FirewallD1.zone",
 };
 
-/// Has it let through what comes from the bridges that it does not know. That this fails is told by `diagnose`. Not to be called
-/// with the lock held: all who wait for that would wait for firewalld.
+/// Adds the bridges that firewalld does not know to the trusted zone. `diagnose` reports a failure. Must not be called
+/// with the network lock held, or all its waiters would wait for firewalld.
 pub(crate) fn let_through(bridges: &[String]) {
     if bridges.is_empty() {
         return;
@@ -34,7 +35,7 @@ pub(crate) fn let_through(bridges: &[String]) {
     if !unknown.is_empty()
         && let Err(failure) = trust(&unknown)
     {
-        tracing::warn!(%failure, bridges = unknown.join(" "), "firewalld does not let containers through");
+        tracing::warn!(%failure, bridges = unknown.join(" "), "cannot add bridges to firewalld's trusted zone");
     }
 }
 
@@ -49,14 +50,15 @@ fn trust(bridges: &[&str]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Has it drop the rules of a bridge that never comes again: they would pile up until it is restarted. Not with the lock held either.
+/// Removes a deleted bridge from the zone, or its rules would pile up until firewalld restarts. Must not be called with
+/// the network lock held.
 pub(crate) fn forget(bridge: &str) {
     let tables = NetlinkSocket::open(Protocol::Netfilter).ok().and_then(|socket| foreign::tables(&socket).ok());
     if tables.is_some_and(|tables| tables.iter().any(|table| table == TABLE))
         && let Err(failure) = Bus::connect(PATIENCE).and_then(|mut bus| ask(&mut bus, "removeInterface", bridge))
     {
-        // It refuses one that it has never heard of, too.
-        tracing::debug!(%failure, bridge, "firewalld has removed nothing");
+        // firewalld also returns an error for an unknown interface.
+        tracing::debug!(%failure, bridge, "cannot remove bridge from firewalld's zone");
     }
 }
 
@@ -67,7 +69,7 @@ fn ask(bus: &mut Bus, method: &str, bridge: &str) -> Result<(), Failure> {
     bus.call(&ZONES, method, "ss", body)
 }
 
-/// Its errors begin with their kind.
+/// firewalld's error messages start with an error code.
 fn is_in_a_zone(refusal: &str) -> bool {
     ["ALREADY_ENABLED", "ZONE_ALREADY_SET", "ZONE_CONFLICT"].iter().any(|kind| refusal.starts_with(kind))
 }

@@ -1,7 +1,7 @@
-//! A machine that forwards because of us: what it was before, and how it becomes that again.
+//! Tracks whether skep enabled IP forwarding on the host, and restores the previous settings afterwards.
 //!
-//! The plan says that forwarding is on, and cannot say that it is off: that is the owner's to decide. So a file says that it was we who
-//! switched it on. Invariant: that file is there before forwarding is on, and until it is off again.
+//! The plan can enable forwarding but never disables it: that is the administrator's decision. So a marker file records
+//! that skep enabled it. Invariant: the file exists from before forwarding is enabled until it is disabled again.
 
 use std::{fs, io};
 
@@ -34,7 +34,7 @@ pub(crate) fn is_ours(paths: &NetPaths, family: Family) -> bool {
     paths.forwarding(family).exists() || sysctl::read(setting(family)).is_ok_and(|value| value.trim() == "0")
 }
 
-/// Comes before forwarding is switched on.
+/// Saves the current settings in the marker file. Call before enabling forwarding.
 pub(crate) fn prepare(paths: &NetPaths, family: Family) -> Result<()> {
     let marker = paths.forwarding(family);
     let mut lines = forwarding_links(family);
@@ -59,7 +59,7 @@ pub(crate) fn end(paths: &NetPaths, family: Family) {
     // A link may have gone since.
     settings.chain(of_new.iter().map(String::as_str)).for_each(|setting| drop(sysctl::write(setting, "1")));
     if let Err(failure) = ended.and_then(|()| fs::remove_file(&marker)) {
-        tracing::warn!(%failure, "this machine may go on to forward");
+        tracing::warn!(%failure, "cannot restore the IP forwarding setting; forwarding may stay enabled");
     }
 }
 
@@ -105,8 +105,8 @@ fn switch_forwarding_off(family: Family) -> io::Result<()> {
     sysctl::write(REDIRECTS, follows.trim())
 }
 
-/// A machine that becomes a router listens to others no more, and would lose the default route that it has from one, unless
-/// its links are told to go on (`accept_ra`, see the kernel's ip-sysctl).
+/// A host that enables forwarding ignores router advertisements and would lose a default route learned from one, unless
+/// its links are set to keep accepting them (`accept_ra`, see the kernel's ip-sysctl).
 fn keep_router_advertisements() {
     let links = host_link_names().unwrap_or_default();
     for link in links.iter().map(String::as_str).chain(["default"]) {
@@ -114,7 +114,7 @@ fn keep_router_advertisements() {
         if sysctl::read(&setting).is_ok_and(|value| value.trim() == "1")
             && let Err(failure) = sysctl::write(&setting, "2")
         {
-            tracing::warn!(setting, %failure, "router advertisements will not be heard any more");
+            tracing::warn!(setting, %failure, "cannot set accept_ra; router advertisements will be ignored");
         }
     }
 }

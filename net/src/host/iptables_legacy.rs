@@ -1,5 +1,5 @@
-//! iptables-legacy: rules of another kind, to which only its own program adds. Where they keep containers' traffic back, that can
-//! only be told.
+//! Detects iptables-legacy rules that block container traffic. Only the iptables-legacy program changes those rules, so
+//! skep can only warn.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,31 +18,31 @@ const FORWARD: usize = 2;
 const VERDICT: usize = 112 + 32;
 /// As it is written there: -`NF_DROP` - 1.
 const DROP: i32 = -1;
-/// Whoever has written a rule about our bridges knows of them.
+/// A rule that mentions skep's bridges shows that the administrator has accounted for them.
 const OURS: &[u8] = b"skep";
 
 impl Net {
-    /// What keeps back the traffic of containers and can only be changed by the machine's owner. It is said once after each boot.
+    /// A warning about blocked container traffic that only the administrator can fix. Returned once per boot.
     pub fn warning(&self) -> Option<String> {
         let is_said = || {
             let made = File::create_new(self.paths.warned());
             made.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists)
         };
-        // An ordinary user's containers have a network of his own.
+        // Rootless containers are in the user's own network namespace.
         let is_news = self.uplink.is_none() && keeps_back() && !is_said();
         is_news.then(|| format!("{PROBLEM}. `{REMEDY}` lets them through"))
     }
 }
 
-/// Whether it drops what is forwarded, whoever it is for.
+/// Whether iptables-legacy drops all forwarded traffic.
 pub(crate) fn keeps_back() -> bool {
-    // Asking for a table that is not there makes it.
+    // Querying a table that does not exist creates it.
     let tables = fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
     tables.lines().any(|table| table == "filter")
         && sys::legacy_filter().is_ok_and(|(policies, rules)| drops(&rules, policies[FORWARD]))
 }
 
-/// Whether the policy that is at this place among the rules does so, and none of them is about us.
+/// Whether the policy at this offset is DROP and no rule mentions skep's bridges.
 fn drops(rules: &[u8], policy: u32) -> bool {
     let at = policy as usize + VERDICT;
     rules.get(at..at + 4).is_some_and(|verdict| verdict == DROP.to_ne_bytes())

@@ -1,4 +1,4 @@
-//! The network that takes the place of the machine's own for containers of an ordinary user, to whom that one is closed.
+//! Rootless networking: a network namespace that stands in for the host's, which an unprivileged user cannot change.
 //!
 //! It is a namespace in which bridges, rules and forwarding are made as they are on the machine elsewhere. Out of it leads a
 //! program of the user's: pasta, or slirp4netns. What is published on the machine is passed on by [`crate::ports::userland_proxy`].
@@ -141,7 +141,7 @@ impl Uplink {
         nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))
     }
 
-    /// Sees to it that it leads out.
+    /// Ensures that the namespace exists and has outbound connectivity.
     ///
     /// # Errors
     /// [`Error::NoUplink`], [`Error::Uplink`].
@@ -162,7 +162,7 @@ impl Uplink {
         Err(failure)
     }
 
-    /// Ends it: nobody is there any more.
+    /// Stops the helper and removes the namespace, once no container uses it.
     pub(crate) fn lower(&self) -> Result<()> {
         let _lock = FileLock::exclusive(&self.lock)?;
         if let Some(leader) = load::<Leader>(&self.record)? {
@@ -200,7 +200,7 @@ impl Uplink {
             }
             if Instant::now() > end {
                 child.kill().and_then(|()| child.wait()).ok();
-                return Err(failed(format!("no way out after {} seconds", PATIENCE.as_secs())));
+                return Err(failed(format!("no default route after {} seconds", PATIENCE.as_secs())));
             }
             std::thread::sleep(PAUSE);
         }

@@ -1,15 +1,15 @@
-//! How many files and sockets this process may have open.
+//! Raises the process's open file limit (`RLIMIT_NOFILE`).
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Allows this process as many descriptors as it can have. A node's networks take a few each, and so does every client of a
-/// published port, while a shell allows a thousand. Returns how many that are: less than the limit is no reason to stop.
+/// Raises the soft limit to the hard limit and returns the resulting limit; failure is not fatal. Each network of a
+/// node and each client of a published port takes a few descriptors, while a shell's default is about a thousand.
 pub fn have_descriptors() -> usize {
     let (soft, mut most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
     if soft < most
         && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, most, most)
     {
-        tracing::warn!(%error, soft, "the limit of open files stays low");
+        tracing::warn!(%error, soft, "cannot raise the open file limit");
         most = soft;
     }
     usize::try_from(most).unwrap_or(usize::MAX)

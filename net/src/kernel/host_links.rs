@@ -14,7 +14,7 @@ use std::io;
 pub(crate) struct HostRoute {
     pub(crate) destination: Ipv4Net,
     pub(crate) device: String,
-    /// Whoever has an address there is a neighbour: on the device's own wire, and behind neither a gateway nor a tunnel.
+    /// The destination is on-link: on the device's own segment, not behind a gateway or a tunnel.
     pub(crate) is_near: bool,
 }
 
@@ -40,7 +40,8 @@ pub(crate) fn read_host_routes() -> Result<Vec<HostRoute>> {
         .collect())
 }
 
-/// The names of this thread's links. Asked for over netlink, each would be told with all that there is to know of it.
+/// The link names in this thread's namespace. Reads procfs, since a netlink dump would return every attribute of every
+/// link.
 pub(crate) fn host_link_names() -> io::Result<BTreeSet<String>> {
     let text = std::fs::read_to_string("/proc/thread-self/net/dev")?;
     Ok(text.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())).collect())

@@ -1,5 +1,5 @@
-//! Links of the machine that become a container's, as the bundles of other engines name them. Everything else that a container has
-//! is planned; this is done once, and by nobody again.
+//! Moves host links into a container's namespace, as requested in the OCI bundles of other engines. Unlike the rest of
+//! a container's network, this is done once and never reconciled.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,8 +14,8 @@ use crate::kernel::netns;
 
 const THERE: &str = "the container's namespace";
 
-/// Moves links from the caller's namespace into the one at `namespace`, each by its name to the name that it is to have there, and
-/// takes them into use with the addresses that are theirs for good. `%d` in a name stands for the first number that is free.
+/// Moves links from the caller's namespace into the one at `namespace`, renames each as the map says, restores its
+/// permanent addresses and sets it up. `%d` in a name stands for the first free number.
 ///
 /// Hardware is given back by the kernel when the namespace ends; all other links end with it.
 ///
@@ -35,7 +35,7 @@ pub fn move_links(links: &BTreeMap<String, String>, namespace: &Path) -> Result<
     })?;
     for (name, new_name) in links {
         move_link(&here, &there, name, new_name, file.as_fd()).map_err(|source| Error::Kernel {
-            operation: format!("have the host's link {name} as {new_name}"),
+            operation: format!("move the host's link {name} to {new_name}"),
             place: THERE.to_owned(),
             source,
         })?;
@@ -52,7 +52,7 @@ fn move_link(
 ) -> io::Result<()> {
     let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
     let link = route::link(here, name)?.ok_or_else(missing)?;
-    // The kernel forgets them on the way.
+    // The kernel drops the addresses when the link moves.
     let addresses = route::lasting_addresses(here, link.index)?;
     let taken: Vec<String> = route::links(there)?.into_iter().map(|link| link.name).collect();
     let new_name = numbered(new_name, &taken);
@@ -62,7 +62,7 @@ fn move_link(
     route::set_link(there, index, LinkChange { up: Some(true), ..LinkChange::default() })
 }
 
-/// A name with the first number that makes it one that nobody has, if it is to have one.
+/// Replaces `%d` in a name, if present, with the first number that makes it unused.
 fn numbered(name: &str, taken: &[String]) -> String {
     let mut names = (0..=taken.len()).map(|number| name.replacen("%d", &number.to_string(), 1));
     names.find(|name| !taken.contains(name)).unwrap_or_else(|| name.to_owned())

@@ -1,4 +1,4 @@
-//! Network namespaces as files: made, entered and removed.
+//! Creates, enters and removes network namespaces that are bind-mounted on files.
 //!
 //! Used by apply (making, removing), by the netlink sockets, and by shims that need a socket in
 //! their container's namespace. Invariant: when a call returns, the caller's thread is in the namespace that it
@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 /// `NSFS_MAGIC` of linux/magic.h.
 const NSFS_MAGIC: i64 = 0x6e73_6673;
 
-/// The network namespace of the thread that looks.
+/// The calling thread's network namespace.
 const OWN: &str = "/proc/thread-self/ns/net";
 
 /// Runs `work` inside the network namespace at `path`.
@@ -45,12 +45,12 @@ pub(crate) fn beside<T: Send>(socket: impl AsFd, work: impl FnOnce() -> io::Resu
         nix::sched::setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         work()
     };
-    let ended = |_| io::Error::other("a thread in another network namespace has ended");
+    let ended = |_| io::Error::other("a thread in another network namespace panicked");
     std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, enter)?.join().map_err(ended)?)
 }
 
-/// Runs work that waits for event loops of its own (the routing sockets'), also when the caller is
-/// inside of one, where waiting for another is not allowed.
+/// Runs work that blocks on its own event loops (the routing sockets'). If the caller is inside an async runtime, where
+/// that is not allowed, it runs on another thread.
 pub(crate) fn outside_of_event_loops<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     if tokio::runtime::Handle::try_current().is_err() {
         return work();
@@ -76,7 +76,7 @@ pub(crate) fn create(path: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// Has `path` show a namespace that was made elsewhere.
+/// Bind-mounts an existing namespace at `path`.
 pub(crate) fn place(path: &Path, namespace: &OwnedFd) -> io::Result<()> {
     create_file(path)?;
     let opened = format!("/proc/self/fd/{}", namespace.as_raw_fd());
@@ -95,16 +95,16 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     }
 }
 
-/// Makes the file of a namespace, in a directory that is mounted over itself from its first file to its last: who has a copy
-/// of the machine's mounts and no business with namespaces lets go of all of them at once.
+/// Creates a namespace's file. Its directory is bind-mounted on itself as long as it has files, so that a process with
+/// a copy of the host's mounts can release all namespaces with one unmount.
 fn create_file(path: &Path) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(directory)?;
     let _lock = lock(directory)?;
     if unmount_empty(directory)? {
         mount(Some(directory), directory, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-        // First private, as the namespaces would be mounted below it, too, where the directory's own mount is shared; then
-        // shared, so that what is unmounted here goes from everybody's copy.
+        // First private, or a shared parent mount would get the namespace mounts too; then shared, so that an unmount
+        // here propagates to every copy.
         for propagation in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
             mount(None::<&str>, directory, None::<&str>, propagation, None::<&str>)?;
         }
@@ -143,11 +143,12 @@ fn is_namespace(path: &Path) -> io::Result<bool> {
     Ok(kind.0 == NSFS_MAGIC)
 }
 
-/// Brings the thread back to a namespace when it is dropped.
+/// Returns the thread to its original namespace when dropped.
 struct WayBack(File);
 
 impl WayBack {
-    /// To where the thread is now; `None` if it may leave that but not enter it, as an ordinary user the machine's.
+    /// A guard for the current namespace; `None` if the thread may not re-enter it, as a rootless user may not re-enter
+    /// the host's.
     fn try_out() -> Option<Self> {
         let own = File::open(OWN).ok()?;
         nix::sched::setns(&own, CloneFlags::CLONE_NEWNET).ok()?;
@@ -158,7 +159,7 @@ impl WayBack {
 impl Drop for WayBack {
     fn drop(&mut self) {
         if let Err(errno) = nix::sched::setns(&self.0, CloneFlags::CLONE_NEWNET) {
-            tracing::error!(%errno, "no way back to this program's network namespace");
+            tracing::error!(%errno, "cannot return to the original network namespace");
             #[expect(
                 clippy::disallowed_methods,
                 reason = "it would go on to take a container's network for the host's"
@@ -168,8 +169,8 @@ impl Drop for WayBack {
     }
 }
 
-/// Runs work that leaves the thread in another namespace. To hand it to a new thread and to be woken by that takes longer than
-/// most of it, so that is for who cannot come back.
+/// Runs work that moves the thread into another namespace, and moves it back. A new thread costs more than most such
+/// work, so one is used only if this thread could not return.
 fn elsewhere<T: Send>(path: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     if let Some(_back) = WayBack::try_out() {
         return work();

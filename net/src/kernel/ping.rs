@@ -1,5 +1,5 @@
-//! Asks others for a sign of life (ICMP echo, RFC 792), with small packets and with those as large as a network allows; and
-//! whether datagrams reach them whole.
+//! Probes peers: ICMP echo (RFC 792) with small and MTU-sized packets, and a check that UDP datagrams arrive with valid
+//! checksums.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,15 +21,15 @@ const ICMP_HEADER: usize = 8;
 const SMALL: u16 = 1;
 const LARGE: u16 = 2;
 
-/// To what somebody has answered.
+/// Which probes a target answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Heard {
     pub(crate) small: bool,
     pub(crate) large: bool,
 }
 
-/// Asks all of them at once, from this thread's namespace; `mtu` is that of the way, in octets, on which nobody takes the
-/// questions apart.
+/// Pings all targets at once from this thread's namespace. `mtu` is the path MTU in octets; the probes are not
+/// fragmented.
 ///
 /// # Errors
 /// No socket can be had.
@@ -55,11 +55,11 @@ pub(crate) fn probe(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMap<Ipv4A
     Ok(heard)
 }
 
-/// A port at which nobody listens: who is asked there refuses (RFC 1122, section 4.1.3.1).
+/// A closed port: the target replies with port unreachable (RFC 1122, section 4.1.3.1).
 const DISCARD: u16 = 9;
 
-/// Whether none of those who are there hears datagrams; `None`: nobody is there. Their checksums are left to the link by which
-/// they leave, as those of ICMP are not, and who gets a wrong one says nothing.
+/// Whether UDP datagrams reach none of the targets that answer pings; `None` if none answers. UDP checksums, unlike
+/// ICMP's, are offloaded to the outgoing link, and a receiver silently drops a datagram with a wrong one.
 ///
 /// # Errors
 /// No socket can be had.
@@ -86,7 +86,7 @@ pub(crate) fn are_datagrams_spoilt(targets: &[Ipv4Addr]) -> io::Result<Option<bo
     Ok((!asked.is_empty()).then_some(true))
 }
 
-/// Notes who answers, until all have or nobody does any more.
+/// Records replies until all targets have answered or the timeout expires.
 fn listen(socket: &UdpSocket, identity: u16, count: usize, heard: &mut BTreeMap<Ipv4Addr, Heard>) -> io::Result<()> {
     let deadline = Instant::now() + PATIENCE / 2;
     // As much as is looked at: the rest of a packet is let go.

@@ -10,7 +10,8 @@ use std::process::Command;
 use nix::sys::signal::SigSet;
 use nix::unistd::setsid;
 
-/// Has a program live in a session of its own, and hear its signals: it would not take those that this process has blocked.
+/// Runs the command in its own session with an empty signal mask: it would otherwise inherit this process's blocked
+/// signals.
 pub(crate) fn set_apart(command: &mut Command) {
     let begin = || -> io::Result<()> {
         setsid()?;
@@ -31,7 +32,7 @@ pub(crate) fn hear_all_namespaces(socket: &OwnedFd) -> io::Result<()> {
     set_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_LISTEN_ALL_NSID, 1)
 }
 
-/// Has nobody take apart what a socket sends over IPv4: what is too long for the way does not arrive.
+/// Sets Don't Fragment on a socket's IPv4 packets: those that exceed the path MTU do not arrive.
 pub(crate) fn send_whole(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, nix::libc::IPPROTO_IP, nix::libc::IP_MTU_DISCOVER, nix::libc::IP_PMTUDISC_DO)
 }
@@ -66,7 +67,7 @@ pub(crate) fn namespace_of(socket: impl AsFd) -> io::Result<OwnedFd> {
     if namespace < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has opened it for this call, and nobody else knows of it.
+    // SAFETY: the kernel opened the descriptor for this call, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(namespace) })
 }
 
@@ -116,7 +117,8 @@ pub(crate) fn index_of(link: &str) -> io::Result<u32> {
     number_of(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFINDEX).map(u32::from_ne_bytes)
 }
 
-/// Whether a link of a socket's namespace is there and up. Unlike netlink, this waits for nobody who changes links.
+/// Whether a link of a socket's namespace exists and is up. Unlike netlink, this does not block while links are being
+/// changed.
 pub(crate) fn is_up(socket: &UdpSocket, link: &str) -> bool {
     let flags = number_of(socket, link, SIOCGIFFLAGS).map(|[first, second, ..]| u16::from_ne_bytes([first, second]));
     flags.is_ok_and(|flags| i32::from(flags) & nix::libc::IFF_UP != 0)
@@ -145,7 +147,7 @@ const SIOCETHTOOL: nix::libc::Ioctl = 0x8946;
 /// `ETHTOOL_STXCSUM` of linux/ethtool.h.
 const ETHTOOL_STXCSUM: u32 = 0x17;
 
-/// Has the kernel make the checksums of what leaves by a link of this thread's namespace, and leave them to nobody below.
+/// Disables transmit checksum offload on a link of this thread's namespace.
 pub(crate) fn make_checksums(link: &str) -> io::Result<()> {
     /// `struct ethtool_value`.
     #[repr(C)]

@@ -1,4 +1,4 @@
-//! Kernel settings of a network namespace: their names, and the way to their files.
+//! Validates, reads and writes the sysctls of a network namespace.
 //!
 //! Names come from users, and files are written as root: so a name is checked after it was translated, and the file is
 //! walked to below /proc/sys/net without following anything. Which namespace's settings they are is decided by the
@@ -40,8 +40,8 @@ pub(crate) fn write(path: &str, value: &str) -> io::Result<()> {
     Settings::default().write(path, value)
 }
 
-/// The settings of the namespace in which the first of each part is asked for. For somebody who needs many: the kernel finds
-/// a namespace's `ipv4` among those of all others, one after the other.
+/// Caches the top-level sysctl directories, each of the namespace in which it was first opened. For callers that access
+/// many settings: the kernel finds a namespace's `ipv4` by a linear search among those of all namespaces.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     parts: RefCell<BTreeMap<String, OwnedFd>>,

@@ -1,10 +1,10 @@
-//! IPsec in the kernel (linux/xfrm.h): how packets between nodes are sealed, and which ones have to be.
+//! IPsec for encrypted overlays (linux/xfrm.h): manages the kernel's security associations and policies between nodes.
 //!
 //! Used by observe and apply. Only what is marked as ours is looked at and changed: associations and templates by their
 //! request id, and of what is kept in by the mark that it is for. ESP in transport mode with AES-GCM (RFC 4106).
 //!
-//! There is no window against replays: one that has forgotten its counter, since a node was started anew, would be deaf until
-//! the next key. What somebody records can be sent again within the life of a key, and is then what it was.
+//! There is no anti-replay window: after a node restarts and loses its sequence number, its packets would be dropped
+//! until the next key. A recorded packet can be replayed during the lifetime of a key, but not altered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -98,7 +98,7 @@ fn mark(request: &mut Message) {
     request.bytes(XFRMA_MARK, &[MARK.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
 }
 
-/// Adds an association, by which packets on the way are sealed, or opened.
+/// Adds a security association that encrypts or decrypts packets in one direction.
 pub(crate) fn add_association(socket: &NetlinkSocket, way: Way, seal: &Seal) -> io::Result<()> {
     let mut info = Structure::default();
     info.selector(Course { from: way.from, to: way.to, port: 0 }).id(way).address(way.from).lifetimes();
@@ -122,7 +122,7 @@ pub(crate) fn remove_association(socket: &NetlinkSocket, way: Way) -> io::Result
     socket.request(Message::new(XFRM_MSG_DELSA, 0, &id.0))
 }
 
-/// Has marked packets on the course sealed by an association; without one, they are kept in.
+/// Sets the policy that encrypts marked packets of the course with an association; without one, they are blocked.
 pub(crate) fn set_policy(socket: &NetlinkSocket, course: Course, spi: Option<u32>) -> io::Result<()> {
     let (action, priority): (u8, u32) = if spi.is_some() { (0, 1) } else { (XFRM_POLICY_BLOCK, 2) };
     let mut info = Structure::default();
@@ -169,7 +169,7 @@ fn association(answer: &[u8]) -> Option<(Way, Seal)> {
     };
     let algorithm = Attributes::after(answer, ASSOCIATION).get(XFRMA_ALG_AEAD)?.payload;
     let key = algorithm.get(AEAD_HEADER..)?.try_into().ok();
-    // Who may not see the key sees zeros.
+    // A caller without permission to read the key gets zeros.
     is_ours.then_some((way, Seal(key.unwrap_or_default())))
 }
 
@@ -200,13 +200,14 @@ fn policy(answer: &[u8]) -> Option<(Course, Option<u32>)> {
 pub(crate) fn try_out(socket: &NetlinkSocket) -> io::Result<()> {
     let way = Way { from: Ipv4Addr::LOCALHOST, to: Ipv4Addr::LOCALHOST, spi: 0x100 };
     match add_association(socket, way, &Seal::default()) {
-        // Somebody else tries at the same time.
+        // Another process is probing at the same time.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
         made => made.and_then(|()| remove_association(socket, way)),
     }
 }
 
-/// Makes what is there as it should be. New keys are in place before packets are sealed with them.
+/// Reconciles the kernel's associations and policies with `wanted`. New keys are installed before packets are encrypted
+/// with them.
 pub(crate) fn change(socket: &NetlinkSocket, before: &Sealing, wanted: &Sealing) -> io::Result<()> {
     let (replaced, unused) = outdated(before, wanted);
     for way in replaced {
@@ -240,8 +241,8 @@ fn outdated(before: &Sealing, wanted: &Sealing) -> (Vec<Way>, Vec<Way>) {
     unwanted.partition(|way| needed.contains(&(way.to, way.spi)))
 }
 
-/// What a node's keys come to: with whom it exchanges sealed packets, and which ones have to be. The others know it as `own`;
-/// here its packets have the address `local`.
+/// The desired IPsec state for a node's keys: its associations with peers, and its policies. Peers know the node as
+/// `own`; locally its packets have the address `local`.
 pub(crate) fn sealing(own: Ipv4Addr, local: Ipv4Addr, port: u16, peers: Option<&[SealedPeer]>) -> Sealing {
     // What has to be sealed and cannot be stays here.
     let any = Course { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
@@ -259,7 +260,7 @@ pub(crate) fn sealing(own: Ipv4Addr, local: Ipv4Addr, port: u16, peers: Option<&
     sealing
 }
 
-/// Security parameter index (RFC 4303, section 2.1): says to the receiver who sends, and with which of the last eight keys.
+/// Security parameter index (RFC 4303, section 2.1): identifies the sender and which of the last eight keys it uses.
 fn spi(from: Ipv4Addr, number: u32) -> u32 {
     0x8000_0000 | (number & 7) << 28 | u32::from(from) & 0x0fff_ffff
 }

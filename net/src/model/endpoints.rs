@@ -1,6 +1,6 @@
-//! Everybody on a node's overlays, found by address and by service without a look at the others.
+//! The endpoints of a node's overlay networks, indexed by address and by service.
 //!
-//! Part of the node's intent. Invariant: both ways lead to the same endpoints.
+//! Part of the node's intent. Invariant: both indexes hold the same endpoints.
 
 use std::net::Ipv4Addr;
 use std::ops::Deref;
@@ -13,10 +13,10 @@ use skep_common::keyed_map::{Keyed, KeyedSet};
 use crate::model::ids::{NetworkId, ServiceId};
 use crate::model::intent::{EndpointKey, OverlayEndpoint};
 
-/// Where an endpoint is among those of its service.
+/// An endpoint's key in the service index.
 type Member = (NetworkId, Option<ServiceId>, Ipv4Addr);
 
-/// One endpoint for each address of a network. A copy costs nothing, and what differs from it is found at once.
+/// One endpoint for each address of a network. Cheap to clone and to diff against a clone.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(from = "KeyedSet<OverlayEndpoint>", into = "KeyedSet<OverlayEndpoint>")]
 pub struct Endpoints {
@@ -25,7 +25,7 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// Adds one, in the place of whoever has its address.
+    /// Adds an endpoint, replacing any with the same address.
     pub fn insert(&mut self, endpoint: impl Into<Arc<OverlayEndpoint>>) {
         let endpoint = endpoint.into();
         let new = member(&endpoint);
@@ -35,7 +35,7 @@ impl Endpoints {
         self.members.insert(new);
     }
 
-    /// Takes out whoever has an address on a network.
+    /// Removes the endpoint with this network and address.
     pub fn remove(&mut self, key: &EndpointKey) -> Option<Arc<OverlayEndpoint>> {
         self.all.remove(key).inspect(|old| _ = self.members.remove(&member(old)))
     }
@@ -47,12 +47,12 @@ impl Endpoints {
         }
     }
 
-    /// Everybody on a network.
+    /// All endpoints on a network.
     pub fn on(&self, network: &NetworkId) -> impl Iterator<Item = &Arc<OverlayEndpoint>> + use<'_> {
         self.all.range((network.clone(), Ipv4Addr::UNSPECIFIED)..=(network.clone(), Ipv4Addr::BROADCAST))
     }
 
-    /// Those on a network that are of a service; with `None`, of none.
+    /// A service's endpoints on a network; with `None`, those without a service.
     pub(crate) fn of(
         &self,
         network: &NetworkId,

@@ -1,4 +1,4 @@
-//! Ids, and addresses of links: checked when they are made, so that nothing below has to.
+//! Id and MAC address types, validated on construction.
 //!
 //! Used by everything in this crate. Invariant: an id is safe as part of a file's and of a link's name.
 

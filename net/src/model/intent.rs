@@ -1,4 +1,4 @@
-//! What callers ask for: containers' sandboxes, and a node's whole overlay data plane.
+//! The desired state that callers request: containers' sandboxes, and a node's whole overlay data plane.
 //!
 //! Written by `runtime` (sandboxes) and by the swarm agent (node); everything below works from
 //! these types only. Invariant: ids are checked when they are made, the rest by `validate`, so that
@@ -53,7 +53,7 @@ impl NetworkRef {
     }
 }
 
-/// One leg of a sandbox.
+/// One endpoint of a sandbox: its attachment to one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointIntent {
     /// The network to join.
@@ -81,17 +81,17 @@ pub struct EndpointIntent {
     /// they come with the [`NodeIntent`].
     #[serde(default)]
     pub aliases: Vec<String>,
-    /// The leg with the highest gateway priority has the default route; ties: the first leg.
+    /// The endpoint with the highest gateway priority has the default route; on a tie, the first.
     #[serde(default)]
     pub gateway_priority: i32,
-    /// On the network of the routing mesh: the ports that lead to this container. They are those its task was made
-    /// with, for the service's may have changed since.
+    /// On the ingress network: the ports forwarded to this container. They are those its task was created with, as the
+    /// service's may have changed since.
     #[serde(default)]
     pub published: Vec<PublishedPort>,
 }
 
 impl EndpointIntent {
-    /// A leg on `network` with all else left to be chosen.
+    /// An endpoint on `network` with defaults for everything else.
     pub fn new(network: NetworkRef) -> Self {
         Self {
             network,
@@ -108,7 +108,7 @@ impl EndpointIntent {
     }
 }
 
-/// Ports, in the container's namespace, on which its DNS is answered: 127.0.0.11:53 leads there.
+/// The ports of the embedded DNS server in the container's namespace: 127.0.0.11:53 is DNATed to them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsPorts {
     /// UDP port on 127.0.0.11.
@@ -124,8 +124,8 @@ pub struct SandboxIntent {
     pub id: SandboxId,
     /// The container's name, for messages and `network inspect`.
     pub name: String,
-    /// Its legs, in order: the first is eth0. None at all is docker's network `none`. A leg on
-    /// the gateway bridge is added for containers of overlays that are not internal.
+    /// Its endpoints, in order: the first is eth0. No endpoints means Docker's network `none`. An endpoint on the
+    /// gateway bridge is added for containers on overlays that are not internal.
     pub endpoints: Vec<EndpointIntent>,
     /// Its published ports.
     #[serde(default)]
@@ -162,7 +162,7 @@ impl SandboxIntent {
         }
         let mut interfaces = self.endpoints.iter().filter_map(|endpoint| endpoint.interface.as_deref());
         if let Some(name) = interfaces.find(|name| *name == "lo" || !is_link_name(name, LINK_NAME_MAX)) {
-            return invalid(format!("no interface of it can be called {name:?}"));
+            return invalid(format!("invalid interface name {name:?}"));
         }
         let of_links = self.endpoints.iter().flat_map(|endpoint| endpoint.sysctls.keys());
         if let Some(name) =
@@ -199,16 +199,17 @@ pub struct OverlayIntent {
     /// Whether it is the network of the routing mesh.
     #[serde(default)]
     pub ingress: bool,
-    /// On the mesh's network: clients keep their addresses. Every node's tasks have to know the way back to them.
+    /// On the ingress network: preserve client source addresses. Every node's tasks then need a return route to the
+    /// clients.
     #[serde(default)]
     pub keeps_source: bool,
     /// Link MTU in octets; `None` for the underlay's less 50.
     #[serde(default)]
     pub mtu: Option<u32>,
-    /// Whether its containers get no way out.
+    /// Whether its containers have no external connectivity.
     #[serde(default)]
     pub internal: bool,
-    /// Whether its packets are sealed between the nodes, with the keys in [`NodeIntent::sealed`].
+    /// Whether its packets are encrypted between the nodes, with the keys in [`NodeIntent::sealed`].
     #[serde(default)]
     pub encrypted: bool,
     /// This node's load-balancer address on it; `None` when this node balances nothing there.
@@ -216,7 +217,7 @@ pub struct OverlayIntent {
     pub lb_address: Option<Ipv4Addr>,
 }
 
-/// Somebody on an overlay: a task's leg, or another node's load balancer.
+/// An endpoint on an overlay: a task's, or another node's load balancer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlayEndpoint {
     /// The overlay.
@@ -230,7 +231,8 @@ pub struct OverlayEndpoint {
     pub service: Option<ServiceId>,
     /// Whether it takes new connections, and is in DNS.
     pub serving: bool,
-    /// Whether it keeps those that it has, where it takes no new ones. One that does neither has none.
+    /// Whether it keeps its existing connections while taking no new ones. An endpoint that neither serves nor drains
+    /// has none.
     #[serde(default)]
     pub draining: bool,
     /// Names it is found by (task's container name, host name, aliases of an attached container).
@@ -250,7 +252,8 @@ impl Keyed for OverlayEndpoint {
 }
 
 impl OverlayEndpoint {
-    /// Whether it answers those that it has: of a task that is neither serving nor draining, the node is down.
+    /// Whether it still answers existing connections. A task that is neither serving nor draining is on a node that is
+    /// down.
     pub(crate) fn is_there(&self) -> bool {
         self.service.is_none() || self.serving || self.draining
     }
@@ -278,12 +281,12 @@ pub struct PublishedPort {
     pub target: u16,
     /// Protocol.
     pub protocol: PortProtocol,
-    /// Whether its clients appear to come from the node that they were let in by.
+    /// Whether clients are SNATed to the node on which they arrived.
     #[serde(default)]
     pub masquerade: bool,
 }
 
-/// What no two ports of the mesh have in common.
+/// The unique key of a routing mesh port.
 pub(crate) type PortNumber = (PortProtocol, u16);
 
 impl PublishedPort {
@@ -352,7 +355,7 @@ impl fmt::Debug for Seal {
     }
 }
 
-/// One of several keys that follow each other.
+/// An encryption key with its sequence number in the rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NumberedSeal {
     /// Grows by one with each.
@@ -366,9 +369,9 @@ pub struct NumberedSeal {
 pub struct SealedPeer {
     /// Its data-path address.
     pub node: Ipv4Addr,
-    /// What packets to it are sealed with.
+    /// The key for packets to it.
     pub outgoing: NumberedSeal,
-    /// What packets from it may be sealed with: the last eight at most.
+    /// The keys accepted for packets from it: the last eight at most.
     pub incoming: Vec<NumberedSeal>,
 }
 
@@ -389,17 +392,17 @@ pub struct NodeIntent {
     /// UDP port of VXLAN traffic, the same on every node.
     #[serde(default = "default_data_path_port")]
     pub data_path_port: u16,
-    /// Octets of a packet that gets from every node to every other; `None` to go by this node's link.
+    /// The MTU between all nodes; `None` to use that of this node's link.
     #[serde(default)]
     pub underlay_mtu: Option<u32>,
-    /// Every node sends from the address that the others know it by: frames of overlays are taken from no others.
+    /// There is no NAT between the nodes, so overlay frames are accepted only from their known addresses.
     #[serde(default)]
     pub untranslated: bool,
     /// Overlays that are to be on this node.
     #[serde(default)]
     pub networks: Vec<OverlayIntent>,
-    /// Everybody on these overlays, here and elsewhere. Where they are made from a copy of those before, only what has
-    /// changed is looked at.
+    /// All endpoints on these overlays, local and remote. If derived from a clone of the previous set, only the changes
+    /// are processed.
     #[serde(default)]
     pub endpoints: Endpoints,
     /// Services on these overlays; of them the same holds.
@@ -426,7 +429,7 @@ impl NodeIntent {
         }
     }
 
-    /// Leaves out what is nowhere on this node: endpoints and services of networks that are not listed. What is `known` has none.
+    /// Drops the endpoints and services of networks that are not listed. `known` is assumed to have none.
     pub(crate) fn without_strays(&self, known: Option<&Self>) -> Self {
         let listed: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
         let (known, mut kept) = (self.on_same_networks(known), self.clone());
@@ -439,12 +442,12 @@ impl NodeIntent {
         kept
     }
 
-    /// Those who are known to fit on its networks: nobody, unless they are the same.
+    /// The baseline that needs no validation: `known` if it has the same networks, otherwise an intent without members.
     fn on_same_networks(&self, known: Option<&Self>) -> Self {
         known.filter(|known| known.networks == self.networks).map_or_else(|| self.frame(), Self::clone)
     }
 
-    /// The same with nobody on its networks.
+    /// A copy without endpoints and services.
     pub(crate) fn frame(&self) -> Self {
         Self {
             node_id: self.node_id.clone(),
@@ -456,7 +459,7 @@ impl NodeIntent {
         }
     }
 
-    /// Who has an address.
+    /// The endpoint with this address.
     pub(crate) fn endpoint(&self, network: &NetworkId, address: Ipv4Addr) -> Option<&OverlayEndpoint> {
         self.endpoints.get(&(network.clone(), address)).map(Arc::as_ref)
     }
@@ -466,7 +469,7 @@ impl NodeIntent {
         self.services.get(&(network.clone(), id.clone()))
     }
 
-    /// Who may have connections and is not there any more in `after`, or gets nothing new.
+    /// The endpoints that may have connections and are gone in `after`, or no longer take new ones.
     pub(crate) fn lost_endpoints<'a>(&'a self, after: &'a Self) -> impl Iterator<Item = &'a OverlayEndpoint> {
         after.endpoints.since(&self.endpoints).filter_map(|(then, now)| {
             let then = then.filter(|then| then.is_there())?;
@@ -482,7 +485,7 @@ impl NodeIntent {
         self.validate_since(None)
     }
 
-    /// The same, without a look at those who are in an intent that is `known` to be valid.
+    /// The same, skipping members of an intent that is `known` to be valid.
     pub(crate) fn validate_since(&self, known: Option<&Self>) -> Result<()> {
         let (mut networks, mut identifiers) = (BTreeMap::new(), BTreeSet::new());
         for network in &self.networks {
@@ -495,7 +498,7 @@ impl NodeIntent {
             }
         }
         if self.data_path_port == 0 {
-            return invalid("node", "0 is no port for VXLAN traffic");
+            return invalid("node", "0 is not a valid VXLAN port");
         }
         if self.networks.iter().filter(|network| network.ingress).count() > 1 {
             return invalid("node", "there are two ingress networks");
@@ -516,7 +519,7 @@ impl NodeIntent {
 }
 
 impl ServiceIntent {
-    /// Checks that it fits on its network, beside those by whom a port `is_taken`.
+    /// Validates it against its network; `is_taken` tells whether another service publishes a port.
     pub(crate) fn validate(
         &self,
         network: Option<&OverlayIntent>,
@@ -552,7 +555,7 @@ impl OverlayIntent {
         self.subnets().find(|(subnet, _)| subnet.contains(&address))
     }
 
-    /// An address on it as intents name it: of one of IPv6, that of IPv4 which it goes with.
+    /// Maps an address on the network to the IPv4 address by which intents identify it.
     pub(crate) fn ipv4_of(&self, address: IpAddr) -> Option<Ipv4Addr> {
         match address {
             IpAddr::V4(address) => Some(address),
@@ -578,13 +581,13 @@ impl OverlayIntent {
             return invalid(&subject, "the load balancer's address is outside of its subnet");
         }
         if self.ingress && !self.more_subnets.is_empty() {
-            // There, the end of an address says over which balancer a client came in.
+            // On that network, the low bits of an address identify the balancer through which a client arrived.
             return invalid(&subject, "the routing mesh's network has more than one subnet");
         }
         let subnets: Vec<Ipv4Net> = self.subnets().map(|(subnet, _)| subnet).collect();
         let overlaps = |(index, subnet): (usize, &Ipv4Net)| subnets[..index].iter().any(|it| ipam::overlap(it, subnet));
         if subnets.iter().enumerate().any(overlaps) {
-            return invalid(&subject, "two of its subnets have addresses in common");
+            return invalid(&subject, "two of its subnets overlap");
         }
         Ok(())
     }
@@ -594,7 +597,8 @@ fn invalid<T>(subject: &str, reason: &str) -> Result<T> {
     Err(Error::InvalidIntent { subject: subject.to_owned(), reason: reason.to_owned() })
 }
 
-/// So many backends of a service get connections: the lower half of a connection's mark says which, the upper of what service.
+/// The maximum number of backends of a service: the lower half of a connection's mark selects the backend, the upper
+/// half the service.
 pub(crate) const SLOTS: u32 = 1 << 16;
 
 /// Marks of services begin here.

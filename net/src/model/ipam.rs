@@ -1,4 +1,4 @@
-//! Address allocation as pure functions: no kernel, no files, no clock.
+//! IP address management (IPAM) as pure functions: no kernel, no files, no clock.
 //!
 //! Used by the network store (subnets) and by `connect` (addresses). Invariant: what is given out
 //! is never the subnet's own or broadcast address, and never one of those passed as used.

@@ -1,4 +1,4 @@
-//! The IPv6 side of a network of this machine: its subnet, and who has which address of it.
+//! IPv6 address management for local networks: subnet selection and address allocation.
 //!
 //! Used by the network store and by `connect`. Invariants: those of [`crate::model::ipam`], in the other family.
 
@@ -12,7 +12,7 @@ use skep_common::names::random_id;
 use crate::model::ids::MacAddress;
 use crate::model::ipam;
 
-/// What of a unique local prefix belongs to one site (RFC 4193, section 3.1), in bits.
+/// The prefix length of a site's unique local prefix (RFC 4193, section 3.1).
 const SITE: u8 = 48;
 /// One network of a site, in bits (RFC 4291, section 2.5.4).
 const NETWORK: u8 = 64;
@@ -23,7 +23,7 @@ pub(crate) const LEAST_MTU: u32 = 1280;
 /// What links give themselves (RFC 4291, section 2.5.6).
 pub(crate) const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 64);
 
-/// IPv6 addresses of a network: as asked for, or, where a network is defined, as they are.
+/// A network's IPv6 configuration: as requested, or fully resolved in a network definition.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Ipv6Pool {
     /// Its subnet; asked for as `None`, it is one of this machine's own.
@@ -35,16 +35,16 @@ pub struct Ipv6Pool {
     /// Part of the subnet from which addresses are taken.
     #[serde(default)]
     pub ip_range: Option<Ipv6Net>,
-    /// Addresses of others in the subnet, by what they are called: no container is given them.
+    /// Auxiliary addresses by name, which are never assigned to containers.
     #[serde(default)]
     pub reserved: BTreeMap<String, Ipv6Addr>,
 }
 
 impl Ipv6Pool {
-    /// Fills in what was not asked for. `taken` are the subnets that others have; `site` tells this machine from others.
+    /// Fills in defaults and validates. `taken` are the subnets in use; `site` seeds this host's unique local prefix.
     ///
     /// # Errors
-    /// What does not fit together, in words.
+    /// A message that describes the inconsistency.
     pub(crate) fn settle(&self, site: &str, taken: &[Ipv6Net]) -> Result<Self, String> {
         let subnet = match self.subnet {
             Some(subnet) => subnet.trunc(),
@@ -65,12 +65,12 @@ impl Ipv6Pool {
         }
         let is_stray = |address: Ipv6Addr| !is_host_address(&subnet, address) || address == gateway;
         if let Some((name, address)) = self.reserved.iter().find(|(_, address)| is_stray(**address)) {
-            return Err(format!("the auxiliary address {name}={address} is none of the others of {subnet}"));
+            return Err(format!("the auxiliary address {name}={address} is not a free host address of {subnet}"));
         }
         Ok(Self { subnet: Some(subnet), gateway: Some(gateway), ..self.clone() })
     }
 
-    /// The lowest address that nobody has.
+    /// The lowest free address.
     pub(crate) fn lowest_free(&self, used: &BTreeSet<Ipv6Addr>) -> Option<Ipv6Addr> {
         let subnet = self.subnet?;
         let range = self.ip_range.unwrap_or(subnet);
@@ -91,12 +91,12 @@ pub(crate) fn link_local(mac: MacAddress) -> Ipv6Addr {
     Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
 }
 
-/// The address that goes with an IPv4 address on an overlay: nobody has to give it out, and every node knows it.
+/// The IPv6 address that embeds an overlay's IPv4 address: it needs no allocation, and every node can derive it.
 pub(crate) fn beside(subnet: Ipv6Net, address: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::from_bits(subnet.network().to_bits() | u128::from(address.to_bits()))
 }
 
-/// The IPv4 address with which one of an overlay's goes.
+/// The IPv4 address embedded in an overlay's IPv6 address.
 pub(crate) fn ipv4_beside(subnet: Ipv6Net, address: Ipv6Addr) -> Option<Ipv4Addr> {
     let low = Ipv4Addr::from_bits(address.to_bits() as u32);
     (beside(subnet, low) == address).then_some(low)
@@ -113,7 +113,7 @@ fn site_prefix(site: &str) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd << 120 | random << 80), SITE)
 }
 
-/// A subnet that nobody else has (RFC 4193): its bits are random.
+/// A random unique local subnet (RFC 4193).
 #[must_use]
 pub fn unique_local_subnet() -> Ipv6Net {
     let random = random_id();

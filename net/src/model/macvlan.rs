@@ -1,4 +1,5 @@
-//! Networks whose containers are on a link of the host with addresses of their own: macvlan and ipvlan, see ip-link(8).
+//! The macvlan and ipvlan drivers: containers attach to a parent link of the host with their own addresses. See
+//! ip-link(8).
 //!
 //! The kernel hands their frames to that link: no bridge, no address translation, no rule of the host's. By the kernel's
 //! design, the host itself does not reach them over that link.
@@ -45,7 +46,7 @@ impl Sharing {
         }
     }
 
-    /// Whether the way out is the link itself, and no gateway on it.
+    /// Whether the default route points at the link itself, without a gateway.
     pub(crate) fn is_routed(self) -> bool {
         matches!(self, Self::IpvlanL3 | Self::IpvlanL3s)
     }
@@ -70,7 +71,7 @@ pub struct Vlan {
 }
 
 impl Vlan {
-    /// That of a name as docker has them, `eth0.50`.
+    /// Parses a Docker-style VLAN name such as `eth0.50`.
     pub(crate) fn named(name: &str) -> Option<Self> {
         let (link, id) = name.rsplit_once('.')?;
         let id = id.parse().ok().filter(|id| (1..=4094).contains(id))?;
@@ -82,7 +83,7 @@ impl Parent {
     /// From docker's options of a network; `None` for a driver that needs no such link.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// Returns a message that describes the invalid option.
     pub(crate) fn read(driver: NetworkDriver, options: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
         let (name, option, modes): (_, _, &[(&str, Sharing)]) = match driver {
             NetworkDriver::Macvlan => (
@@ -103,7 +104,10 @@ impl Parent {
             NetworkDriver::Bridge | NetworkDriver::Host | NetworkDriver::Null => return Ok(None),
         };
         let Some(link) = options.get(PARENT_OPTION).filter(|link| !link.is_empty()) else {
-            return Err(format!("a {name} network is on a link of this machine: add --opt {PARENT_OPTION}=LINK"));
+            return Err(format!(
+                "a {name} network needs a parent interface on this host: add --opt \
+                         {PARENT_OPTION}=LINK"
+            ));
         };
         let unknown = options.keys().find(|key| ![PARENT_OPTION, option, MTU].contains(&key.as_str()));
         if let Some(unknown) = unknown {
@@ -114,7 +118,7 @@ impl Parent {
             Some((_, sharing)) => Ok(Some(Self { link: link.clone(), sharing: *sharing })),
             None => {
                 let known: Vec<&str> = modes.iter().map(|(mode, _)| *mode).collect();
-                Err(format!("option {option}={asked} is none of {}", known.join(", ")))
+                Err(format!("option {option}={asked} must be one of {}", known.join(", ")))
             }
         }
     }

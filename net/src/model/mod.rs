@@ -1,5 +1,5 @@
-//! The objects that plans are made of, and observations too: namespaces with links, addresses,
-//! routes, neighbours, rules and virtual servers.
+//! The data model of desired and observed network state: namespaces with links, addresses, routes, neighbours, rules
+//! and virtual servers.
 //!
 //! Made by plan (what should be) and by observe (what is); compared by diff. No kernel here.
 
@@ -61,7 +61,7 @@ impl Plan {
         self.places.entry(place.clone()).or_default()
     }
 
-    /// Of tables that are as they are known to be, it is known what they hold.
+    /// Fills in the rulesets of observed tables whose fingerprints match those in `known`.
     pub(crate) fn recognise(&mut self, known: &Self) {
         for (place, space) in &mut self.places {
             let Some(known) = known.places.get(place) else { continue };
@@ -95,7 +95,7 @@ impl Family {
     }
 }
 
-/// What passes one table of rules.
+/// The kind of traffic that an nftables table filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Layer {
     /// Routed packets.
@@ -140,22 +140,22 @@ pub(crate) struct Space {
     pub(crate) services: Services,
     /// How the virtual services spread connections.
     pub(crate) balances: BTreeMap<u32, Balance>,
-    /// `None`: not planned, or not looked at.
+    /// The IPsec state; `None` if not planned or not observed.
     pub(crate) sealing: Option<Sealing>,
 }
 
-/// How packets between the nodes are sealed.
+/// The IPsec security associations and policies that encrypt packets between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Sealing {
-    /// In a plan: what else is there goes. While the keys are not known, it stays.
+    /// In a plan: whether other entries are removed. They stay while the keys are unknown.
     pub(crate) complete: bool,
     pub(crate) associations: BTreeMap<Way, Seal>,
-    /// By which association packets are sealed; those without one are kept in.
+    /// The SPI that each policy encrypts with; a policy without one blocks its packets.
     pub(crate) policies: BTreeMap<Course, Option<u32>>,
 }
 
 impl Sealing {
-    /// Whether what is there is as planned.
+    /// Whether the observed state satisfies this plan.
     pub(crate) fn is_met_by(&self, there: &Self) -> bool {
         let has_associations = self.associations.iter().all(|(way, seal)| there.has(*way, seal));
         let has_policies = self.policies.iter().all(|(course, spi)| there.policies.get(course) == Some(spi));
@@ -169,7 +169,7 @@ impl Sealing {
     }
 }
 
-/// From one node to another, by the number that packets have (security parameter index).
+/// Identifies a security association: source node, destination node and security parameter index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Way {
     pub(crate) from: Ipv4Addr,
@@ -177,7 +177,7 @@ pub(crate) struct Way {
     pub(crate) spi: u32,
 }
 
-/// From one node to another, to a UDP port. Unspecified addresses and port 0 stand for any.
+/// An IPsec policy selector: source node, destination node and UDP port. Unspecified addresses and port 0 match any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Course {
     pub(crate) from: Ipv4Addr,
@@ -189,7 +189,7 @@ pub(crate) struct Course {
 #[derive(Debug, Clone)]
 pub(crate) struct Firewall {
     pub(crate) fingerprint: Fingerprint,
-    /// In a plan, always; observed, only where nobody can have changed what is known.
+    /// Always set in a plan; in an observation only if the table is known to be unchanged.
     pub(crate) ruleset: Option<Arc<Ruleset>>,
 }
 
@@ -231,7 +231,7 @@ pub(crate) struct Link {
     pub(crate) master: Option<String>,
     /// How it behaves as a bridge's port.
     pub(crate) port: PortMode,
-    /// Its bridge keeps frames from it. Seen, never planned.
+    /// Its bridge withholds frames from it. Observed only, never planned.
     pub(crate) shut: bool,
     pub(crate) up: bool,
 }
@@ -262,7 +262,7 @@ pub(crate) enum LinkKind {
         peer: Option<(Place, String)>,
         outer: bool,
     },
-    /// On a link of the host, from within another namespace.
+    /// A macvlan or ipvlan link in another namespace, with a host link as its parent.
     Shared(Parent),
     Vlan(Vlan),
     /// Its packets leave through the host's namespace.
@@ -270,8 +270,8 @@ pub(crate) enum LinkKind {
         vni: u32,
         port: u16,
         local: Ipv4Addr,
-        /// It is of an encrypted overlay, and sends no checksums of UDP: they cover the addresses, and who translates those cannot
-        /// correct a sealed one. A seal checks more anyway.
+        /// It belongs to an encrypted overlay and sends no UDP checksums: they cover the addresses, and a NAT cannot
+        /// correct an encrypted one. ESP's integrity check is stronger anyway.
         sealed: bool,
     },
     /// Seen, never planned.
@@ -295,7 +295,8 @@ impl Route {
     }
 }
 
-/// The way for answers to what came in over a balancer of the mesh: back over the same one, whoever asked.
+/// A policy route that sends replies back through the routing mesh balancer on which the request arrived, whatever the
+/// client's address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WayBack {
     pub(crate) link: String,
@@ -303,7 +304,7 @@ pub(crate) struct WayBack {
     pub(crate) entry: IpAddr,
 }
 
-/// How much of a namespace is looked at.
+/// How much of a namespace is observed and reconciled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reach {
     /// All of it: what is not planned there goes.
@@ -315,7 +316,7 @@ pub(crate) enum Reach {
     Sandbox { names: BTreeSet<String>, addresses: BTreeSet<(String, IpNet)> },
 }
 
-/// What a plan is about: all that is looked at, and may be changed.
+/// The scope of a plan: everything that is observed and may be changed.
 pub(crate) type Scope = BTreeMap<Place, Reach>;
 
 /// Virtual services by firewall mark, with their backends and weights.

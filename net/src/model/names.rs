@@ -1,4 +1,4 @@
-//! The names under which kernel objects of ours are found, all derived from ids.
+//! The names of skep's kernel objects (links, namespaces, tables), derived from ids.
 //!
 //! Used by plan and observe. Invariant: the same id gives the same name for ever, so that a killed
 //! command's leftovers are found again by name and nothing that another program made is touched.
@@ -14,7 +14,7 @@ pub(crate) const DEFAULT_BRIDGE: &str = "skep0";
 pub const GATEWAY_BRIDGE: &str = "skep_gwbridge";
 /// Another name users know [`GATEWAY_BRIDGE`] by.
 pub(crate) const GATEWAY_BRIDGE_ALIAS: &str = "docker_gwbridge";
-/// The name under which the network is kept that a user calls `name`.
+/// The stored name of the network that a user calls `name`.
 pub fn of_network(name: &str) -> &str {
     if name == GATEWAY_BRIDGE_ALIAS { GATEWAY_BRIDGE } else { name }
 }
@@ -67,7 +67,7 @@ pub fn mac_of(address: Ipv4Addr) -> MacAddress {
     MacAddress([0x02, 0x42, a, b, c, d])
 }
 
-/// The MAC address of who has IPv6 alone: 02:42, and what follows from the address.
+/// The MAC address of an IPv6-only endpoint: 02:42 and a hash of the address.
 pub(crate) fn mac_of_ipv6(address: Ipv6Addr) -> MacAddress {
     let [.., a, b, c, d] = digest(&[&address.to_string()]).to_be_bytes();
     MacAddress([0x02, 0x42, a, b, c, d])
@@ -84,7 +84,7 @@ impl Default for Digest {
 }
 
 impl Digest {
-    /// That of a value, mixed as SplitMix64 does: by themselves, values in a row have digests in a row.
+    /// A value's digest with the SplitMix64 finalizer: without it, consecutive values have consecutive digests.
     pub(crate) fn mixed(value: &impl Hash) -> u64 {
         let mut digest = Self::default();
         value.hash(&mut digest);

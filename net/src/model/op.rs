@@ -90,7 +90,7 @@ pub(crate) enum Op {
         mac: MacAddress,
         node: Ipv4Addr,
     },
-    /// Settings by name. They are one step, as each that is set in another namespace takes a thread.
+    /// Sysctls by name. They are one operation, because setting them in another namespace takes a thread.
     SetSysctls {
         place: Place,
         values: BTreeMap<String, String>,
@@ -101,12 +101,12 @@ pub(crate) enum Op {
         /// What is there, if that is known: then only what differs is changed.
         before: Option<Arc<Ruleset>>,
     },
-    /// Changes a part of a table, of whose other chains and elements nothing is said.
+    /// Changes part of a table and leaves its other chains and elements alone.
     AmendFirewall {
         place: Place,
         before: Arc<Ruleset>,
         ruleset: Arc<Ruleset>,
-        /// Of the whole table as it is; `None`: the kernel is asked.
+        /// The digest of the whole current table; `None` queries the kernel.
         digest: Option<u64>,
     },
     SetSealing {
@@ -139,7 +139,7 @@ pub(crate) enum Op {
         place: Place,
         route: Route,
     },
-    /// The route that the kernel has made for an address, and somebody has removed.
+    /// Restores the kernel's prefix route for an address after it was removed externally.
     RestoreSubnet {
         place: Place,
         link: String,
@@ -149,12 +149,12 @@ pub(crate) enum Op {
         place: Place,
         way: WayBack,
     },
-    /// A port from which somebody has its bridge keep frames.
+    /// Unblocks a bridge port that was externally set to withhold frames.
     OpenPort {
         place: Place,
         link: String,
     },
-    /// An entry by which somebody has a bridge lead a MAC address to this link, wherever it is.
+    /// Removes an externally added FDB entry that pins a MAC address to this link.
     Unpin {
         place: Place,
         link: String,

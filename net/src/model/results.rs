@@ -1,4 +1,4 @@
-//! What this crate's calls answer: connected sandboxes, and what was done and found.
+//! The result types of this crate's API: connected sandboxes, reports and diagnostic findings.
 //!
 //! Made by `net`, `node`, `resolve` and `inspect`; those that are stored are read back by the same types. Nothing here
 //! does anything.
@@ -16,7 +16,7 @@ use crate::model::intent::{DnsPorts, PortMapping};
 use crate::model::macvlan::Parent;
 use crate::model::network::{NetworkDefinition, NetworkDriver};
 
-/// What a node has around its containers' networks, for the managers to go by.
+/// A node's underlay MTU and host routes, reported to the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Surroundings {
     /// Octets of a packet on the link over which overlays come here; `None` where it is not this machine's.
@@ -129,7 +129,7 @@ pub struct BoundPort {
 }
 
 impl BoundPort {
-    /// Whether whoever asked for these ports has named 0.0.0.0 for it: then no client is passed on to it that comes over IPv6.
+    /// Whether the request explicitly named 0.0.0.0 for this port. If so, IPv6 clients are not proxied to it.
     #[must_use]
     pub fn is_for_ipv4_alone(&self, asked: &[PortMapping]) -> bool {
         self.host_ip.is_ipv4()
@@ -189,7 +189,7 @@ pub struct DisplacedPort {
     pub container: String,
 }
 
-/// A network and who is on it, here.
+/// A network and its endpoints on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NetworkView {
     /// The network.

@@ -30,7 +30,7 @@ pub(crate) struct Chain {
     pub(crate) rules: Vec<Rule>,
 }
 
-/// Where a base chain hangs.
+/// The hook, type and priority of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Base {
     /// "filter", "nat" or "route".
@@ -108,7 +108,7 @@ pub(crate) enum Verdict {
     Jump(String),
 }
 
-/// How long a connection without traffic is known.
+/// A conntrack idle timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TimeOut {
     pub(crate) protocol: PortProtocol,
@@ -131,7 +131,7 @@ pub(crate) enum Expression {
     SetMark { word: u32 },
     /// Sets the connection's mark.
     SetConnectionMark { word: u32 },
-    /// Keeps connections apart that are the same by their addresses and ports; before they are tracked.
+    /// Sets the conntrack zone, which separates connections with equal tuples. Must precede tracking.
     SetZone { word: u32 },
     /// Sets how long the connection may be idle, if it is of that protocol; where it begins.
     SetTimeOut(TimeOut),
@@ -186,7 +186,7 @@ const CT_STATE: u32 = 0;
 const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
 pub(crate) const LINK_HEADER: u32 = 0;
-/// Behind the receiver's address, and the two octets that all of ours begin with.
+/// The offset of the IPv4 address in the source MAC address: after the destination MAC and the 02:42 prefix.
 const SENDER_OFFSET: u32 = 8;
 pub(crate) const NETWORK_HEADER: u32 = 1;
 pub(crate) const TRANSPORT_HEADER: u32 = 2;
@@ -242,7 +242,7 @@ impl Map {
         self.name.starts_with("__")
     }
 
-    /// Leaves it the addresses of its values, and returns a map of their ports.
+    /// Splits the ports off its values into a new map, leaving the addresses.
     fn take_ports(&mut self) -> Self {
         let mut ports = Self::new(format!("{}-to", self.name), &self.key, Data::Port);
         self.data = Data::Ipv6Address;
@@ -257,20 +257,20 @@ impl Map {
 }
 
 impl Ruleset {
-    /// A digest of everything in it but what its named maps hold, which is kept in the kernel as the name of an empty chain. It
-    /// is a sum over chains and maps: who changes some need not know the others.
+    /// A digest of everything except the elements of named maps. It is stored in the kernel as the name of an empty
+    /// chain. It is a sum over chains and maps, so a partial update need not know the rest.
     pub(crate) fn digest(&self) -> u64 {
         let of_map = |map: &Map| summand(&(&map.name, &map.key, map.data, map.is_anonymous().then_some(&map.elements)));
         let parts = self.chains.iter().map(summand).chain(self.maps.iter().map(of_map));
         parts.fold(summand(&self.layer), u64::wrapping_add)
     }
 
-    /// What becomes of the digest `whole` when this takes the place of `before` in that table.
+    /// The table's new digest when this replaces `before` in a table with the digest `whole`.
     pub(crate) fn digest_within(&self, whole: u64, before: &Self) -> u64 {
         whole.wrapping_sub(before.digest()).wrapping_add(self.digest())
     }
 
-    /// Whether the two differ only in elements, and in chains that those lead to.
+    /// Whether the two differ only in elements and in the chains that those jump to.
     pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
         fn frame(of: &Ruleset) -> impl PartialEq {
             let hooked: Vec<&Chain> = of.chains.iter().filter(|chain| chain.base.is_some()).collect();
@@ -329,7 +329,7 @@ pub(crate) fn element_digest(map: &str, key: &[u8], value: &[u8]) -> u64 {
     summand(&(map, key, value))
 }
 
-/// A digest that is added to others: no change of one makes up for that of another.
+/// A term of a summed digest, mixed so that changes do not cancel out.
 fn summand(of: &impl Hash) -> u64 {
     names::Digest::mixed(of)
 }
@@ -565,22 +565,22 @@ pub(crate) fn tunnelled(port: u16, vni: u32) -> Rule {
     rule([protocol(PortProtocol::Udp), destination_port(port), identified])
 }
 
-/// Loads what says of a frame on its way between nodes which overlay it is of.
+/// Loads the VNI of a VXLAN packet.
 pub(crate) fn load_identifier() -> Expression {
     Expression::Payload { base: TRANSPORT_HEADER, offset: 12, length: 4, word: 0 }
 }
 
-/// The octets of it.
+/// A VNI as it appears in the VXLAN header.
 pub(crate) fn identifier(vni: u32) -> [u8; 4] {
     (vni << 8).to_be_bytes()
 }
 
-/// `meta secpath missing`: no IPsec was around it.
+/// `meta secpath missing`: the packet arrived without IPsec.
 pub(crate) fn came_unsealed() -> Rule {
     vec![Expression::Meta { key: META_SECPATH, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
 }
 
-/// `rt ipsec missing`: no IPsec will be around it.
+/// `rt ipsec missing`: the packet will leave without IPsec.
 pub(crate) fn leaves_unsealed() -> Rule {
     vec![Expression::Route { key: RT_XFRM, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
 }
@@ -645,12 +645,12 @@ pub(crate) fn dnat(address: IpAddr, port: u16) -> Rule {
     ]
 }
 
-/// A verdict.
+/// The `accept` verdict.
 pub(crate) fn accept() -> Rule {
     vec![Expression::Verdict(Verdict::Accept)]
 }
 
-/// A verdict.
+/// The `drop` verdict.
 pub(crate) fn discard() -> Rule {
     vec![Expression::Verdict(Verdict::Drop)]
 }

@@ -1,4 +1,4 @@
-//! The services on a node's overlays. Which ports and names they have is known without a look at them.
+//! The services on a node's overlays, indexed by published port and by name.
 //!
 //! Part of the node's intent. Invariant: each port and each name is counted as often as services list it.
 

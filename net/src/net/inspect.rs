@@ -1,4 +1,4 @@
-//! Looking without changing: who is on a network, and what stands in the traffic's way.
+//! Read-only inspection: a network's endpoints, and host settings that block container traffic.
 //!
 //! Called by `cli` (`network inspect`, `info`).
 
@@ -27,13 +27,13 @@ use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 use crate::state::{NodeRecord, State};
 
-/// Length of the longest prefix of a route that the managers are told of.
+/// The longest prefix of a route that is reported to the managers.
 const ROUTE_MAX: u8 = 29;
-/// So many routes they are told of at most, for each manager keeps them.
+/// The maximum number of routes reported, as every manager stores them.
 const ROUTES_MAX: usize = 100;
 
 impl Net {
-    /// A network, local or overlay, by name, id or prefix, and its legs on this machine.
+    /// Finds a local or overlay network by name, id or prefix, with its endpoints on this host.
     ///
     /// # Errors
     /// [`Error::NetworkNotFound`].
@@ -50,8 +50,8 @@ impl Net {
         }
     }
 
-    /// Whether this node has been told that somebody on it who is no task has this address of an overlay, and is called
-    /// `name` unless he has no names: the address may be that of somebody who has just gone.
+    /// Whether the node's intent assigns this overlay address to a local non-task endpoint that is called `name` or has
+    /// no names. The name is checked because the address may belong to a container that has just left.
     ///
     /// # Errors
     /// When the node's record cannot be read.
@@ -67,13 +67,13 @@ impl Net {
     /// # Errors
     /// Why it cannot.
     pub fn try_sealing(&self, name: &str) -> Result<()> {
-        // Or an agent would take what is made for the trial for a leftover.
+        // Otherwise an agent would treat the probe's objects as leftovers.
         let _lock = self.paths.hold()?;
         let tried = Linux::new(&self.paths).try_sealing();
         tried.map_err(|source| Error::EncryptionUnsupported { name: name.to_owned(), source })
     }
 
-    /// What on this machine stands in the way of containers' traffic.
+    /// Reports host settings that block container traffic.
     ///
     /// # Errors
     /// When the kernel's state cannot be read.
@@ -103,8 +103,8 @@ impl Net {
         }
         if self.paths.unguarded().exists() {
             findings.push(Finding::new(
-                "this kernel has no rules for bridges (CONFIG_NF_TABLES_BRIDGE): containers with NET_RAW or NET_ADMIN can \
-                 take the addresses of others",
+                "this kernel has no rules for bridges (CONFIG_NF_TABLES_BRIDGE): containers with NET_RAW or \
+                 NET_ADMIN can spoof the addresses of others",
                 "--cap-drop NET_RAW, or another kernel and then `--repair`",
             ));
         }
@@ -119,7 +119,7 @@ impl Net {
             findings.push(Finding::new(iptables_legacy::PROBLEM, iptables_legacy::REMEDY));
         }
         if sysctl::read("net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0") {
-            // It comes with the first container, and goes with the last.
+            // Forwarding is enabled with the first container and disabled with the last.
             if self.state()?.bridged().any(|network| network.subnet.is_some()) {
                 findings.push(Finding::new(
                     "net.ipv4.ip_forward is 0: containers reach nothing but each other",
@@ -130,16 +130,14 @@ impl Net {
             && sysctl::read(&format!("net/ipv4/conf/{link}/forwarding")).is_ok_and(|value| value.trim() == "0")
         {
             findings.push(Finding::new(
-                format!(
-                    "nothing that comes in over {link} is forwarded: containers get no answers, nor clients from there"
-                ),
+                format!("forwarding is disabled on {link}: neither replies nor clients from there reach containers"),
                 format!("sysctl -w net/ipv4/conf/{link}/forwarding=1"),
             ));
         }
         Ok(findings)
     }
 
-    /// What firewalld may keep back.
+    /// Reports what firewalld may block.
     fn behind_firewalld(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
         let state = self.state()?;
         let bridges = plan::bridges_in_use(&state);
@@ -168,7 +166,7 @@ impl Net {
         Ok(findings)
     }
 
-    /// What other nodes have to know of this machine's own networks, which send overlays' packets to `data_path`.
+    /// What other nodes need to know of this host's networks: its routes, and the MTU of the link with `data_path`.
     ///
     /// # Errors
     /// When the kernel's links and routes cannot be read.
@@ -180,7 +178,7 @@ impl Net {
         let (mtu, is_here) = underlay(&mut Linux::new(&self.paths), data_path)?;
         let own: Vec<Ipv4Net> = self.networks.list()?.iter().filter_map(|network| network.subnet).collect();
         let mut routes = crate::kernel::host_links::host_destinations()?;
-        // Those of single machines come and go with whatever else runs here.
+        // Routes to single hosts come and go with whatever else runs here.
         routes.retain(|route| (1..=ROUTE_MAX).contains(&route.prefix_len()) && !own.contains(route));
         routes.sort();
         routes.dedup();

@@ -1,12 +1,12 @@
-//! The crate's front door: containers' sandboxes and the node's overlay data plane.
+//! The crate's entry point: manages containers' sandboxes and the node's overlay data plane.
 //!
-//! Called by `runtime` (connect, disconnect, redirect_dns, gc), by the swarm agent (apply_node,
-//! teardown_node) and by `cli` (inspect, diagnose). All calls block; an async caller uses
-//! `spawn_blocking`. Invariant: intents are on disk before the kernel changes (but for `redirect_dns`), and every change is
-//! made under one lock, so each call finds the kernel as the intents say, or makes it so; who only adds or takes out his
-//! [`Share`] leaves the rest to the agent's look. Outside of the lock happens only what
-//! concerns nobody else: an empty namespace comes before, and afterwards firewalld is asked, which may take its time, and the
-//! kernel ends namespaces with their links.
+//! Called by `runtime` (connect, disconnect, redirect_dns, gc), by the swarm agent (apply_node, teardown_node) and by
+//! `cli` (inspect, diagnose). All calls block; an async caller uses `spawn_blocking`. Invariant: intents are on disk
+//! before the kernel changes (except for `redirect_dns`), and every change is made under one lock, so each call finds
+//! the kernel matching the intents or reconciles it; a call that only adds or removes its [`Share`] leaves the rest to
+//! the agent's periodic check. Only work that affects no other caller happens outside the lock: creating an empty
+//! namespace beforehand, and afterwards the possibly slow firewalld call and the kernel's destruction of namespaces
+//! with their links.
 
 pub(crate) mod inspect;
 pub(crate) mod networks;
@@ -54,16 +54,17 @@ use crate::state::store::NetworkStore;
 use crate::state::{self, SandboxRecord, State};
 use crate::{plan, ports};
 
-/// How often a connection that its program has closed asks for its peer's last word (see the kernel's ip-sysctl). It holds its
-/// namespace and thereby the links meanwhile, by default for a hundred seconds, and a bridge has 1,023 ports. A program that ends
-/// right after it has hung up leaves one, as the peer delays that word by longer than it takes to remove the addresses.
+/// How often a closed (orphaned) TCP connection retransmits while waiting for its peer (see the kernel's ip-sysctl).
+/// Meanwhile it holds its namespace and thus the links, by default for a hundred seconds, and a bridge has only 1,023
+/// ports. A program that exits right after closing leaves such a connection, as the peer delays its ACK for longer than
+/// it takes to remove the addresses.
 const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
 
-/// How it stands with the rules that containers share, while one comes or goes.
+/// How the rules that containers share are updated while one connects or disconnects.
 enum Shared {
     /// Its [`Share`] is added, or taken out.
     Amended,
-    /// They are to be planned whole and compared with the kernel's. This is what there was before, where nobody has changed it.
+    /// They must be planned in full and compared with the kernel's. Holds the expected previous state.
     Known(Plan),
 }
 
@@ -73,7 +74,7 @@ pub struct Net {
     pub(crate) paths: NetPaths,
     pub(crate) networks: NetworkStore,
     pub(crate) chosen_balancer: Option<Backend>,
-    /// What takes the place of the machine's own network, where that is closed to this process.
+    /// The rootless network namespace that stands in for the host's, if this process may not change that.
     pub(crate) uplink: Option<Uplink>,
     /// What the swarm's agent has applied last. Other processes change containers only.
     pub(crate) applied: Arc<Mutex<Option<Applied>>>,
@@ -124,7 +125,7 @@ impl Net {
         self
     }
 
-    /// Takes the subnets that nobody names from these pools, if there are any, in the place of docker's.
+    /// Allocates default subnets from these pools, if there are any, instead of Docker's.
     #[must_use]
     pub fn with_address_pools(mut self, pools: Vec<Pool>) -> Self {
         if !pools.is_empty() {
@@ -143,7 +144,7 @@ impl Net {
         Ok(State { node: self.node()?, ..self.state_without_node()? })
     }
 
-    /// The same for who knows the node's record.
+    /// The same without the node's record, for callers that already have it.
     pub(crate) fn state_without_node(&self) -> Result<State> {
         self.state_of(&self.connected()?)
     }
@@ -154,7 +155,7 @@ impl Net {
         Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
     }
 
-    /// Does what concerns the machine's own network, or the one in its place.
+    /// Runs `work` in the host's network namespace, or in the rootless one that stands in for it.
     pub(crate) fn at_home<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         match &self.uplink {
             Some(uplink) => outside_of_event_loops(|| uplink.inside(work))?,
@@ -162,17 +163,17 @@ impl Net {
         }
     }
 
-    /// Has this process, which has one thread, be in the network in place of the machine's, if there is one.
+    /// Moves this process, which must be single-threaded, into the rootless network namespace, if there is one.
     pub(crate) fn enter_uplink(&self) -> Result<()> {
         self.uplink.as_ref().map_or(Ok(()), Uplink::enter)
     }
 
-    /// The program that leads out of the network in place of the machine's, if one does.
+    /// The pid of the rootless networking helper, if one is running.
     pub fn uplink_program(&self) -> Option<i32> {
         self.uplink.as_ref().and_then(Uplink::program)
     }
 
-    /// Ends the network in place of the machine's: nobody has containers on it any more.
+    /// Tears down the rootless network namespace, once no container uses it.
     ///
     /// # Errors
     /// Something of it could not be removed.
@@ -185,7 +186,7 @@ impl Net {
         &self.networks
     }
 
-    /// Gives a container its network, or brings it to a changed intent. Doing it twice is once.
+    /// Connects a container to its networks, or applies a changed intent. Idempotent.
     ///
     /// # Errors
     /// Any; what was done is undone first.
@@ -199,8 +200,8 @@ impl Net {
         self.at_home(|| self.connect_now(&intent))
     }
 
-    /// Has a container that is about to be connected live in the network namespace that `make` makes, unless it has one: one
-    /// that belongs to a user namespace, say.
+    /// Before a container is connected, gives it the network namespace that `make` creates, unless it has one. Used,
+    /// for example, for a namespace owned by a user namespace.
     ///
     /// # Errors
     /// `make` fails, or it cannot be kept.
@@ -233,7 +234,7 @@ impl Net {
         connected
     }
 
-    /// The part of it that one caller does at a time.
+    /// The part of connecting that runs under the lock.
     fn connect_in_turn(&self, intent: &SandboxIntent) -> Result<Sandbox> {
         let locks = self.paths.hold_after(Queue::Joining)?;
         self.check_namespace_is_free(intent)?;
@@ -255,7 +256,7 @@ impl Net {
         let (id, record) = (record.intent.id.clone(), Arc::new(record));
         files::store_volatile(&self.paths.sandbox(&id), &record)?;
         let mut linux = Linux::new(&self.paths);
-        // Where no agent looks at everything, what others have damaged is found by who comes next.
+        // Without an agent that reconciles everything, the next caller has to find external damage.
         let is_trusted = !alone && self.is_looked_after();
         let share = is_trusted.then(|| Share::of(&state, &record, state.sandboxes.values().cloned())).flatten();
         let shared = match share.filter(|share| amend(&mut linux, &share.add())) {
@@ -287,7 +288,8 @@ impl Net {
             self.unmake(&state, record, &unknown, &mut linux)?;
             return self.write_local_names(&state, std::iter::once(record));
         };
-        // Should this be killed, its end has to look for what the change has made among others.
+        // If this process is killed, the disconnect must look for what the change created outside the container's
+        // namespace.
         let previous = SandboxRecord { alone: record.alone, first: false, ..previous };
         let id = previous.intent.id.clone();
         files::store_volatile(&self.paths.sandbox(&id), &previous)?;
@@ -302,14 +304,14 @@ impl Net {
     pub fn disconnect(&self, id: &SandboxId) -> Result<()> {
         let (record, namespace) = (self.paths.sandbox(id), self.paths.namespace(&names::sandbox_namespace(id)));
         if !record.exists() && !namespace.exists() {
-            // It left its networks when it ended. Nobody waits for those who change theirs to hear that.
+            // It left its networks when it exited. Do not wait for the lock just to confirm that.
             return Ok(remove_replaced(&record)?);
         }
         self.at_home(|| self.disconnect_now(id, &record))
     }
 
-    /// When the last container began to leave its networks, as long as this one has not left its own. While that changes, one that
-    /// has ended may only be waiting for its turn.
+    /// When a container last started to disconnect, if this one is still connected. While the time advances, an exited
+    /// container may just be waiting in the queue.
     pub fn last_to_leave_before(&self, id: &SandboxId) -> Option<SystemTime> {
         self.paths.last_turn_in(Queue::Leaving).filter(|_| self.paths.sandbox(id).exists())
     }
@@ -335,7 +337,7 @@ impl Net {
             state.sandboxes.remove(id);
             Ok(state)
         };
-        // Outside of a swarm nobody else looks at everything.
+        // Outside of a swarm there is no agent that reconciles everything.
         let share = bare.node.as_ref().and_then(|_| Share::of(&bare, &own, others));
         if share.is_some_and(|share| amend(&mut linux, &share.remove())) {
             self.unmake(&bare, &own, &Shared::Amended, &mut linux)?;
@@ -375,7 +377,7 @@ impl Net {
         Ok(listed.to_vec())
     }
 
-    /// The connected sandboxes whose namespace somebody has unmounted.
+    /// The connected sandboxes whose namespace was unmounted externally.
     ///
     /// # Errors
     /// When the records cannot be listed.
@@ -413,7 +415,7 @@ impl Net {
         })
     }
 
-    /// Whose records there are. None of them is read.
+    /// The ids of all sandbox records, without reading them.
     fn connected_ids(&self) -> Result<Vec<SandboxId>> {
         Ok(self.record_names()?.iter().filter_map(|name| SandboxId::new(name.strip_suffix(".json")?).ok()).collect())
     }
@@ -440,7 +442,7 @@ impl Net {
             None => Ok(()),
             Some(other) => Err(Error::InvalidIntent {
                 subject: format!("container {}", intent.name),
-                reason: format!("its id begins as that of container {other}"),
+                reason: format!("its id has the same prefix as that of container {other}"),
             }),
         }
     }
@@ -451,7 +453,8 @@ impl Net {
         Ok(self.connected_ids()?.into_iter().find(|other| other != id && names::sandbox_namespace(other) == name))
     }
 
-    /// What there should be in the namespaces that others share with a container, which was as `before` and is not in the `state`.
+    /// The expected content of the shared namespaces, with the container as it was `before`. The container is not in
+    /// `state`.
     fn known(&self, state: &State, before: Option<&SandboxRecord>, record: &SandboxRecord) -> Shared {
         let (mut state, mut known) = (state.clone(), Plan::default());
         state.sandboxes.extend(before.map(|before| (before.intent.id.clone(), Arc::new(before.clone()))));
@@ -462,7 +465,7 @@ impl Net {
         Shared::Known(known)
     }
 
-    /// What there is within the scope, to which the shared rules are added unless they are done.
+    /// Observes the scope, extended by the shared rules unless they are already updated.
     fn observe(
         &self,
         state: &State,
@@ -500,7 +503,7 @@ impl Net {
         }
         let joined: Vec<Place> = desired.places.keys().filter(|place| is_overlay(place)).cloned().collect();
         let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
-        // Who asks for the same again may have been killed before the routes.
+        // A repeated request may follow one that was killed before it added the routes.
         if let Some(previous) = previous.filter(|previous| previous.intent != record.intent) {
             leave_way_out(previous, &mut observed, &desired);
         }
@@ -526,10 +529,10 @@ impl Net {
         Ok(())
     }
 
-    /// Removes a sandbox as recorded, its record last, but for its links: they are only set down, and end with their namespace.
-    /// That is the kernel's work, which has time for it: for each link that is removed by its name, the caller would wait until
-    /// every processor has let go of it. Somebody may hold the namespace for long, another container on its network say, and
-    /// a link that is up would go on to answer beside the next one that has its address.
+    /// Removes a sandbox as recorded, its record last. Its links are only set down and disappear with their namespace,
+    /// which the kernel does asynchronously: deleting each by name would block until every CPU has released it. They
+    /// must be down because another process, such as a container that shares the network, may hold the namespace for
+    /// long, and the link would keep answering for an address that has been reassigned.
     fn unmake(&self, state: &State, record: &SandboxRecord, shared: &Shared, linux: &mut Linux) -> Result<()> {
         if state.alone {
             return self.unmake_alone(&record.intent.id);
@@ -540,7 +543,8 @@ impl Net {
         desired.places.retain(|place, _| observed.places.contains_key(place));
         let own = Place::Named(names::sandbox_namespace(&record.intent.id));
         let mut ops = Vec::new();
-        // Its routes and rules go with it. Its addresses may soon be another's, who must be the only one to answer.
+        // Its routes and rules go with the namespace. Its addresses may soon be reassigned, and only the new owner must
+        // answer.
         if let Some(space) = observed.places.get_mut(&own) {
             let Space { addresses, links, .. } = std::mem::take(space);
             let values = [(ORPHAN_RETRIES.to_owned(), "1".to_owned())].into();
@@ -575,8 +579,8 @@ impl Net {
         Ok(remove_replaced(&self.paths.sandbox(id))?)
     }
 
-    /// Adds the rules that containers share, planned whole: the host's, and those of bridges. Who is alone
-    /// knows nothing of them.
+    /// Plans the rules that containers share in full: the host's and the bridges'. Skipped for a container without
+    /// networks.
     pub(crate) fn plan_host(&self, state: &State, desired: &mut Plan, scope: &mut Scope) {
         if state.alone {
             return;
@@ -588,8 +592,8 @@ impl Net {
         plan::guard(state, desired);
     }
 
-    /// Lets our bridges' traffic through a FORWARD policy of drop. That this fails is no reason to
-    /// fail a container: `diagnose` tells.
+    /// Accepts the bridges' traffic in a FORWARD chain with policy DROP. A failure does not fail the container:
+    /// `diagnose` reports it.
     pub(crate) fn let_through(&self, state: &State, linux: &mut Linux) {
         let networks: Vec<&NetworkDefinition> = state.bridged().collect();
         let Ok(socket) = linux.socket(&Place::Host, Protocol::Netfilter) else { return };
@@ -600,7 +604,7 @@ impl Net {
             let bridges: Vec<String> =
                 networks.iter().filter(has_it).map(|network| plan::bridge_name(network)).collect();
             if let Err(failure) = foreign::let_through(socket, family, &bridges) {
-                tracing::warn!(%failure, ?family, "letting containers through the FORWARD chain");
+                tracing::warn!(%failure, ?family, "cannot allow container traffic in the FORWARD chain");
             }
         }
     }
@@ -632,9 +636,11 @@ impl Net {
     }
 }
 
-/// Whether a container's share was added to the shared rules, or taken out. If not, they are not as they should be.
+/// Incrementally adds or removes a container's part of the shared rules. False means that they were not as expected.
 fn amend(linux: &mut Linux, ops: &[Op]) -> bool {
-    apply::up(linux, ops).inspect_err(|failure| tracing::debug!(%failure, "the shared rules are made whole")).is_ok()
+    apply::up(linux, ops)
+        .inspect_err(|failure| tracing::debug!(%failure, "incremental update failed; rebuilding the shared rules"))
+        .is_ok()
 }
 
 /// Whether the host was seen without our table.
@@ -642,7 +648,7 @@ fn has_no_rules(observed: &Plan) -> bool {
     observed.places.get(&Place::Host).is_some_and(|host| host.firewall.is_none())
 }
 
-/// Namespaces that others share are only looked into, and stay.
+/// Keeps the shared namespaces in the plan, so that they are observed but not removed.
 fn keep_shared(scope: &Scope, desired: &mut Plan) {
     for (place, _) in scope.iter().filter(|(_, reach)| matches!(reach, Reach::Links { .. })) {
         desired.space(place);
@@ -653,8 +659,8 @@ fn is_overlay(place: &Place) -> bool {
     matches!(place, Place::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
 }
 
-/// A container may have led its traffic elsewhere, through a tunnel say: a default route that it has had is not made again, unless
-/// its link is.
+/// A container may have rerouted its traffic, through a VPN for example, so a default route that it once had is not
+/// restored unless its link is.
 fn leave_way_out(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
     let own = Place::Named(names::sandbox_namespace(&previous.intent.id));
     let Some((seen, wanted)) = observed.places.get_mut(&own).zip(desired.places.get(&own)) else { return };

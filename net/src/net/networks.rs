@@ -1,6 +1,6 @@
-//! This machine's own networks, where making and removing them concerns the kernel, too.
+//! Creates and removes local networks, including their links in the kernel.
 //!
-//! Used by `network create` and `network rm`. Invariant: nobody is on a network that goes, or gets other settings.
+//! Used by `network create` and `network rm`. Invariant: a network that is removed or reconfigured has no endpoints.
 
 use skep_common::files::remove_replaced;
 
@@ -62,7 +62,7 @@ impl Net {
         self.networks.forget(&definition.id)?;
         remove_replaced(&self.paths.dns_records(&definition.id))?;
         drop(lock);
-        // A name of the user's choice may come again, and its zone be his choice, too.
+        // A user-chosen bridge name may be reused, and the user may have chosen its zone too.
         if let Some(bridge) = definition.bridge.as_ref().filter(|name| **name == names::bridge(&definition.id)) {
             firewalld::forget(bridge);
         }
@@ -114,7 +114,8 @@ fn require_unused(state: &State, network: &NetworkDefinition) -> Result<()> {
     Err(Error::NetworkInUse { name: network.name.clone(), users: users.join(", ") })
 }
 
-/// The link of the host that goes with a network which is not in the state any more: its bridge, or a VLAN that nobody else has.
+/// The host link to remove with a network that has left the state: its bridge, or a VLAN link that no other network
+/// uses.
 fn link_of(state: &State, gone: &NetworkDefinition) -> Option<String> {
     let Some(parent) = &gone.parent else { return gone.is_bridged().then(|| plan::bridge_name(gone)) };
     let is_shared =

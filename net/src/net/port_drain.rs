@@ -1,7 +1,7 @@
-//! A container that is about to stop: its published ports take nobody new, and who is connected may go on.
+//! Drains the published ports of a container that is about to stop: no new connections, while existing ones continue.
 //!
-//! Used by the swarm's agent. Invariant: the container's record says so before the rules do, so that whoever makes them next
-//! leaves the ports closed, and gives them to nobody else.
+//! Used by the swarm's agent. Invariant: the container's record is updated before the rules, so that any later rebuild
+//! of the rules leaves the ports closed and does not give them to another container.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use crate::reconcile::linux::Linux;
 use crate::reconcile::{apply, observe};
 
 impl Net {
-    /// Leads nobody new to a container's published ports, until it is connected again. Nothing there is fine.
+    /// Stops forwarding new connections to a container's published ports until it is connected again. An unknown
+    /// container is not an error.
     ///
     /// # Errors
     /// When the records or the kernel's rules cannot be changed.

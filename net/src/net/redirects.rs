@@ -1,4 +1,5 @@
-//! Where a connected container's ports lead, and the connections that go on to be led where they did before.
+//! Updates a connected container's DNS and port redirects, and deletes the conntrack entries that would keep the old
+//! translation.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,7 +28,7 @@ use crate::state::{DnsRedirect, SandboxRecord, State};
 use crate::{files, plan, ports};
 
 impl Net {
-    /// Leads the container's 127.0.0.11:53 to these ports on 127.0.0.11 in its own namespace.
+    /// Redirects the container's 127.0.0.11:53 to these ports on 127.0.0.11 in its own namespace.
     ///
     /// # Errors
     /// [`Error::SandboxNotFound`], or the kernel refuses.
@@ -37,17 +38,17 @@ impl Net {
         let mut record = SandboxRecord { dns_redirect: DnsRedirect::Stateless, ..before.clone() };
         record.intent.dns = Some(ports);
         Arc::make_mut(&mut record.sandbox).dns = Some(ports);
-        // A refusal takes the kernel some ten milliseconds, and an ordinary user is always in a user namespace.
+        // A rejection takes the kernel some ten milliseconds, and rootless mode is always in a user namespace.
         if self.uplink.is_some() || needs_nat(id, self.set_own_rules(&before, &record, &mut linux))? {
             record.dns_redirect = DnsRedirect::Translated;
             self.set_own_rules(&before, &record, &mut linux)?;
         }
-        // Only now: nobody could repair by a record that the kernel refuses.
+        // Store only now: a record that the kernel rejects could not be used for repairs.
         files::store_volatile(&self.paths.sandbox(id), &record)
     }
 
-    /// Leads other published ports of the routing mesh to a container by its leg on `network`. Connections go on; senders over
-    /// UDP are led anew.
+    /// Changes the routing mesh ports that are forwarded to a container's endpoint on `network`. Connections continue;
+    /// UDP flows are translated again.
     ///
     /// # Errors
     /// [`Error::SandboxNotFound`], or the kernel refuses.
@@ -61,7 +62,7 @@ impl Net {
             }
             files::store_volatile(&self.paths.sandbox(id), &record)?;
             self.set_own_rules(&before, &record, &mut linux)?;
-            // The host leads to tasks of its own without the balancer.
+            // The host forwards to its local tasks without the balancer.
             let (state, mut desired) = (self.state()?, Plan::default());
             let known = self.known(&state, Some(&before), &record);
             let observed = self.observe(&state, &known, &mut desired, Scope::new(), &mut linux)?;
@@ -74,7 +75,7 @@ impl Net {
         })
     }
 
-    /// What was asked for a container, and what it has got.
+    /// A container's record: what was requested and what it got.
     pub(crate) fn record(&self, id: &SandboxId) -> Result<SandboxRecord> {
         load(&self.paths.sandbox(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
     }
@@ -98,14 +99,16 @@ impl Net {
 fn needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
     match tried {
         Err(Error::Firewall { source, .. }) if matches!(errno(&source), Some(EPERM | EOPNOTSUPP | EINVAL)) => {
-            tracing::info!(container.id = %id, %source, "the kernel rewrites no ports here: DNS is redirected by NAT");
+            tracing::info!(container.id = %id, %source, "the kernel does not allow stateless port rewriting here: \
+                         redirecting DNS with NAT");
             Ok(true)
         }
         tried => tried.map(|()| false),
     }
 }
 
-/// Senders over UDP whom the host, or the container's own rules, lead by a port that it had `before` and has no more.
+/// Deletes the UDP conntrack entries, on the host and in the container, for port mappings that it had `before` and no
+/// longer has.
 fn forget_misled(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let ways = |record: &SandboxRecord| -> BTreeSet<(u16, u16)> {
         let published = record.intent.endpoints.iter().flat_map(|leg| &leg.published);
@@ -125,13 +128,13 @@ fn forget_misled(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Lin
     linux.forget(&Place::Host, is_misled);
 }
 
-/// Who sends to a port over UDP without a pause goes on to be unanswered, unless what he sends is seen
-/// as new after the port was published.
+/// Deletes untranslated UDP conntrack entries for newly published ports. Otherwise a client that sends continuously
+/// would never be forwarded.
 pub(crate) fn forget_untranslated(ports: &[u16], linux: &mut Linux) {
     if ports.is_empty() {
         return;
     }
-    // What leaves this machine for a server with the same port, DNS say, is not meant.
+    // Exclude outgoing traffic to a remote server with the same port, such as DNS.
     let mut own = BTreeSet::new();
     for family in Family::ALL {
         let found = linux.route(&Place::Host).ok().and_then(|socket| route::addresses(socket, family).ok());
@@ -145,7 +148,7 @@ pub(crate) fn forget_untranslated(ports: &[u16], linux: &mut Linux) {
     });
 }
 
-/// The next container to have the address would get what was meant for this one.
+/// Deletes a container's DNAT conntrack entries, or the next container with its address would get its traffic.
 pub(super) fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
     if record.sandbox.ports.is_empty() && record.intent.endpoints.iter().all(|leg| leg.published.is_empty()) {
         return;
@@ -158,8 +161,8 @@ pub(super) fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
     });
 }
 
-/// The same of a container that has left the network by which its ports reached it. Where it is still on that but answers by
-/// another, senders over UDP are led anew: connections answer from where they were asked.
+/// The same for a container that has left the network through which its ports were published. If it is still on that
+/// network but its ports now use another, only UDP flows are reset: connections reply from the address they reached.
 pub(super) fn forget_left(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let stays = |old: &Endpoint| record.sandbox.endpoints.iter().any(|leg| leg.addresses().eq(old.addresses()));
     let ipv4 = ports::published_address(&before.sandbox).map(IpAddr::from);
@@ -180,8 +183,8 @@ pub(super) fn forget_left(before: &SandboxRecord, record: &SandboxRecord, linux:
     }
 }
 
-/// What was begun over UDP while the host had none of our rules, after a firewall's reload say, goes on untranslated for as long as it
-/// is sent: to containers' ports, and from containers to elsewhere.
+/// Deletes UDP conntrack entries created while the host lacked skep's rules, as after a firewall reload. They would
+/// stay untranslated as long as traffic flows, both to containers' ports and from containers outwards.
 pub(crate) fn forget_overlooked(state: &State, linux: &mut Linux) {
     let legs = state.records().flat_map(|record| &record.sandbox.endpoints).filter(|leg| leg.is_bridged());
     let own: BTreeSet<IpAddr> = legs.flat_map(|leg| leg.addresses()).collect();
@@ -198,7 +201,7 @@ pub(crate) fn forget_overlooked(state: &State, linux: &mut Linux) {
     });
 }
 
-/// The machine's ports that these containers have over UDP.
+/// The UDP host ports that these containers publish.
 pub(super) fn over_udp<'a>(records: impl IntoIterator<Item = &'a SandboxRecord>) -> Vec<u16> {
     let ports = records.into_iter().flat_map(|record| &record.sandbox.ports);
     ports.filter(|port| port.protocol == PortProtocol::Udp).map(|port| port.host_port).collect()

@@ -1,8 +1,7 @@
-//! Much that is new on a node comes in parts, between which others have their turn: whoever starts a container waits for one
-//! part only.
+//! Splits a large change of the node's intent into batches, so that starting a container waits for at most one batch.
 //!
-//! Used by `node`. Invariant: a part is an intent as any other, which has everything that was there and is still wanted. So
-//! whoever ends between two parts leaves nothing half made.
+//! Used by `node`. Invariant: each batch is a valid intent with everything that existed and is still desired, so a
+//! process that dies between two batches leaves nothing half created.
 
 use std::collections::HashSet;
 
@@ -25,7 +24,7 @@ fn pieces<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<It
     networks.map(|id| (id, None)).chain(services.map(|service| (&service.network, Some(&service.id))))
 }
 
-/// What of `wanted` comes first, where much of it is new to who has `known`. `None`: all of it can be made at once.
+/// The first batch of `wanted`, if much of it is missing from `known`. `None` if it can all be applied at once.
 pub(crate) fn first_part(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Option<NodeIntent> {
     let nothing = NodeIntent { networks: Vec::new(), ..wanted.frame() };
     let known = known.unwrap_or(&nothing);

@@ -1,4 +1,5 @@
-//! Which connections the kernel is to forget once rules have changed. It follows from the present state alone; what has changed only says where to look.
+//! Deletes the conntrack entries that are stale after a rule change. Staleness follows from the current state alone;
+//! the change only says where to look.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -21,8 +22,8 @@ use crate::reconcile::linux::Linux;
 use crate::state::{NodeRecord, State};
 use crate::{plan, ports};
 
-/// So long a backend that gets nothing new has for its first answer to a sender over UDP, which finds no way back once he is moved.
-/// Who has none by then is taken for one who gets none, as a sender of logs or metrics.
+/// How long a draining backend has for its first reply to a UDP client, which would be lost once the client is moved. A
+/// client without a reply by then is assumed to expect none, like a sender of logs or metrics.
 const FIRST_ANSWER: Duration = Duration::from_millis(250);
 
 /// Whether rules for routed packets are changed in a place.
@@ -35,15 +36,15 @@ pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
     })
 }
 
-/// Connections that may lead nowhere after a change. A busy machine tracks half a million, and the kernel looks through all of them
-/// for a tenth of a second: so this is kept until nobody waits for it who starts or ends a container.
+/// Conntrack entries that may be stale after a change. A busy host tracks half a million, and a scan takes the kernel a
+/// tenth of a second, so deletion is deferred until no starting or stopping container waits for it.
 #[derive(Debug)]
 pub(super) struct Stale {
     state: State,
     /// All backends that have gone or get nothing new since the last time, if that is known.
     lost: Option<Vec<OverlayEndpoint>>,
     changed: BTreeSet<Place>,
-    /// Where [`senders`] may be misled.
+    /// The namespaces in which UDP flows may be misrouted, see [`senders`].
     misleading: BTreeSet<Place>,
 }
 
@@ -55,7 +56,7 @@ impl Stale {
         Self { state: state.clone(), lost, changed, misleading: BTreeSet::new() }
     }
 
-    /// And those of senders over UDP in these places.
+    /// Also covers the UDP flows in these namespaces.
     pub(super) fn with_senders(self, misleading: BTreeSet<Place>) -> Self {
         Self { misleading, ..self }
     }
@@ -65,8 +66,8 @@ impl Stale {
         Self { misleading: self.changed.clone(), ..self }
     }
 
-    /// Takes out those of backends that are known to have gone, and of misled senders: no task is stopped on the word that they
-    /// are forgotten.
+    /// Splits off the work for removed backends and misrouted UDP flows, which can run in the background: no task's
+    /// stop waits for it.
     fn take_unawaited(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
         let gone = self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_there(intent, lost)).collect());
@@ -76,7 +77,7 @@ impl Stale {
         is_any.then(|| Self { state: self.state.clone(), lost: Some(gone), changed, misleading })
     }
 
-    /// Has the kernel forget those that do.
+    /// Deletes the stale entries.
     pub(super) fn forget(self, linux: &mut Linux) {
         let Some(node) = &self.state.node else { return };
         let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&Place::Host);
@@ -98,7 +99,7 @@ impl Stale {
     }
 }
 
-/// One pass over the connections of backends that get nothing new.
+/// One pass over the connections of draining backends.
 struct Moving {
     /// [`FIRST_ANSWER`] is over.
     is_last: bool,
@@ -106,7 +107,7 @@ struct Moving {
 }
 
 impl Moving {
-    /// Whether one of them goes on to another backend now.
+    /// Whether this connection should move to another backend now.
     fn takes(&self, connection: &Connection) -> bool {
         let waits = connection.is_udp() && !connection.is_answered && !self.is_last;
         self.has_spared.set(self.has_spared.get() || waits);
@@ -114,8 +115,8 @@ impl Moving {
     }
 }
 
-/// The connections of backends that are gone are cut while the next changes are made, by one thread at a time. Those that go
-/// meanwhile share its next look.
+/// Deletes the connections of removed backends on one background thread, while further changes are applied. Backends
+/// removed meanwhile are batched into its next scan.
 #[derive(Debug, Default)]
 pub(crate) struct Cutter(Arc<Cuts>);
 
@@ -127,13 +128,13 @@ struct Cuts {
 
 #[derive(Debug, Default)]
 struct Work {
-    /// Whose connections are being cut; `None` while there is no thread.
+    /// The backends whose connections are being deleted; `None` while no thread runs.
     present: Option<Vec<OverlayEndpoint>>,
     next: Option<Stale>,
 }
 
 impl Cutter {
-    /// Has the kernel forget what is stale. What somebody waits for is done when this returns.
+    /// Deletes stale entries. Those that a caller depends on are gone when this returns; the rest go in the background.
     pub(super) fn forget(&self, mut stale: Stale, paths: &NetPaths, linux: &mut Linux) {
         let gone = stale.take_unawaited();
         stale.forget(linux);
@@ -146,7 +147,7 @@ impl Cutter {
         }
     }
 
-    /// Returns when no connection will be cut that somebody makes to a backend of this intent.
+    /// Waits until no pending deletion can hit a new connection to a backend of this intent.
     pub(super) fn spare(&self, intent: &NodeIntent) {
         drop(self.0.done.wait_while(self.0.lock(), |work| work.gone().any(|gone| is_there(intent, gone))));
     }
@@ -157,7 +158,7 @@ impl Cuts {
         self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Cuts until nothing is left.
+    /// Processes the queue until it is empty.
     fn carry_out(&self, mut cut: impl FnMut(Stale)) {
         loop {
             let next = self.lock().take();
@@ -169,7 +170,7 @@ impl Cuts {
 }
 
 impl Work {
-    /// Returns whether nobody is there to do it.
+    /// Queues work, and returns whether a thread has to be started.
     fn add(&mut self, mut gone: Stale) -> bool {
         if let Some(earlier) = self.next.take() {
             gone.lost.get_or_insert_default().extend(earlier.lost.into_iter().flatten());
@@ -194,8 +195,8 @@ impl Work {
     }
 }
 
-/// The clients of a mesh that was taken away. While the host translates for anybody else, it would go on to lead them to the
-/// balancer's address, where nobody refuses them.
+/// Deletes the connections of a removed routing mesh. As long as the host does any NAT, it would keep sending them to
+/// the balancer's address, where nothing rejects them.
 pub(super) fn forget_mesh(before: &State, linux: &mut Linux) {
     let Some(ipv4) = before.node.as_ref().and_then(|node| node.ingress_gateway_address) else { return };
     let ipv6 = before.mesh_ipv6_address().map(IpAddr::from);
@@ -205,7 +206,7 @@ pub(super) fn forget_mesh(before: &State, linux: &mut Linux) {
     });
 }
 
-/// Whether somebody answers at an endpoint's address.
+/// Whether an endpoint's address is still reachable.
 fn is_there(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> bool {
     intent.endpoint(&endpoint.network, endpoint.address).is_some_and(OverlayEndpoint::is_there)
 }
@@ -218,8 +219,8 @@ fn may_have_stale(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEn
     lost.network == network.id && (!network.ingress || has_udp || !is_there(intent, lost))
 }
 
-/// Whom the host itself leads over UDP, by one of these ports, to a task of this node that gets nothing new: he goes on to
-/// another, as whoever comes by way of the balancer does.
+/// Deletes the UDP flows that the host forwards directly, on these ports, to a draining local task, so that they move
+/// to another backend like those through the balancer.
 fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], moving: &Moving, linux: &mut Linux) {
     let Some(ingress) = node.ingress().filter(|_| !published.is_empty()) else { return };
     let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !node.serves(leg);
@@ -240,8 +241,8 @@ fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], moving: &
     }
 }
 
-/// Connections to backends that are gone are refused then instead of hanging, and who sends over UDP, where nobody says goodbye,
-/// goes on to another backend as soon as his own gets nothing new.
+/// Deletes the connections to removed backends, so that they are refused instead of hanging, and the UDP flows of
+/// draining backends, which have no close and must be moved.
 fn forget_lost_backends(
     node: &NodeRecord,
     linux: &mut Linux,

@@ -1,12 +1,12 @@
-//! The node's overlay data plane: applied whole, taken away whole.
+//! Reconciles the node's overlay data plane with its intent, and tears it down.
 //!
 //! Called by the swarm agent. Invariant: the intent is on disk before the kernel changes; what is in
 //! the kernel and in no intent is found by name, so a killed call leaves nothing that the next does
 //! not see.
 //!
-//! There are three ways, each for what the one before cannot do: an [`Excerpt`] for backends and services, without a look at
-//! the kernel; the whole plan compared with the last one, with a look at the namespaces that differ; and a look at everything
-//! but the containers that the [`Vigil`] spares.
+//! There are three strategies, each a fallback for the one before: an [`Excerpt`] for changed backends and services,
+//! without reading the kernel; a diff of the whole plan against the last one, reading only the namespaces that differ;
+//! and a full scan of everything but the containers that the [`Vigil`] knows to be unchanged.
 
 pub(crate) mod batching;
 mod connections;
@@ -50,17 +50,17 @@ use crate::state::delta_file;
 use crate::state::{NodeRecord, State};
 use crate::{files, plan};
 
-/// Changes are made to what is known to be there for so long; then all of it is looked at, since others may have changed it. An agent
-/// has that done sooner, when no change waits for it.
+/// How long incremental changes may rely on the cached kernel state; after that a full scan looks for external changes.
+/// An agent scans sooner when it is idle.
 const TRUST: Duration = Duration::from_secs(30);
 
-/// What was applied last, and when all of it was looked at.
+/// What was applied last, and when the last full scan ran.
 #[derive(Debug)]
 pub(crate) struct Applied {
     /// What it was planned from.
     state: State,
     record: Arc<NodeRecord>,
-    /// What was asked for, where not all of that is in the record.
+    /// The requested intent, if parts of it were left out of the record.
     asked: Option<NodeIntent>,
     file: RecordFile,
     names: Names,
@@ -74,14 +74,14 @@ impl Applied {
     }
 }
 
-/// What is known to be there.
+/// The cached kernel state.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
-    /// `None` once an excerpt has changed it: whoever needs it then plans it again.
+    /// `None` after an excerpt was applied; it is then planned again on demand.
     plan: Option<Plan>,
-    /// Of the tables in the node's own namespaces. The host's are changed by others, too.
+    /// The digests of the tables in the node's own namespaces. The host's are also changed by other processes.
     digests: BTreeMap<(Place, Layer), u64>,
-    /// Where something could not be made: nothing is known of these places, and only they are tried again.
+    /// The namespaces in which an operation failed: their state is unknown, and only they are retried.
     unsettled: BTreeSet<Place>,
 }
 
@@ -94,7 +94,7 @@ impl Known {
         Self { digests: tables.flatten().collect(), plan: Some(plan), unsettled }
     }
 
-    /// Tells these operations what the tables that they amend are known to be, and takes them for done.
+    /// Fills the cached table digests into these operations, and updates the cache as if they had succeeded.
     fn amend(&mut self, ops: &mut [Op]) {
         self.plan = None;
         for op in ops {
@@ -108,7 +108,7 @@ impl Known {
     }
 }
 
-/// One turn at the kernel: to what it leads, and what has come of it.
+/// One reconcile pass under the lock: its target state and its results.
 struct Turn {
     state: State,
     record: Arc<NodeRecord>,
@@ -118,11 +118,12 @@ struct Turn {
 }
 
 impl Net {
-    /// Makes this node's overlay data plane as the intent says. Applying the same again looks at everything, and puts right
-    /// what others have changed; another intent costs what differs. Much that is new is made in parts, and between them whoever
-    /// starts a container has his turn.
+    /// Reconciles this node's overlay data plane with the intent. Applying the same intent again runs a full scan and
+    /// repairs external changes; a different intent costs only the difference. Large additions are applied in batches,
+    /// between which containers can start.
     ///
-    /// A network or a service that cannot be made does not stop the others: it is told in the report, and keeps what it had.
+    /// A network or service that fails does not stop the others: it is listed in the report and keeps its previous
+    /// state.
     ///
     /// # Errors
     /// What concerns all networks: the state or the kernel cannot be read. Applying again continues where this ended.
@@ -145,7 +146,7 @@ impl Net {
         Ok(NodeReport { operations: operations + report.operations, messages: messages + report.messages, ..report })
     }
 
-    /// What was asked for the last time, without strays.
+    /// The last requested intent, without members of unlisted networks.
     fn wanted_last(&self) -> Result<Option<NodeIntent>> {
         if let Some(applied) = self.applied().as_ref() {
             return Ok(Some(applied.wanted().clone()));
@@ -153,7 +154,7 @@ impl Net {
         Ok(self.node()?.map(|record| record.intent.clone()))
     }
 
-    /// Does so in one turn, with an intent that has no strays.
+    /// Applies an intent in one pass. It must have no members of unlisted networks.
     fn apply_part(&self, wanted: NodeIntent) -> Result<NodeReport> {
         if wanted.networks.iter().any(|network| network.ingress || !network.internal) {
             let needs_ipv6 = |network: &OverlayIntent| network.ingress && network.ipv6_subnet.is_some();
@@ -172,7 +173,7 @@ impl Net {
             Ok(Some(applied)) => applied,
             outcome => {
                 if let Err(failure) = outcome {
-                    tracing::debug!(%failure, "something is not as it was known to be: looking at everything");
+                    tracing::debug!(%failure, "kernel state differs from the cache; running a full scan");
                 }
                 let is_unknown = is_first || before.as_ref() != Some(&turn.record);
                 self.begin_anew(is_unknown, &mut turn)?
@@ -193,7 +194,7 @@ impl Net {
         Ok(NodeReport { messages: linux.sent(), ..report })
     }
 
-    /// Finds out what of `wanted` can be, and gives that back where it is not all.
+    /// Starts a pass with the valid, supported part of `wanted`. Also returns `wanted` if anything was left out.
     fn begin(&self, wanted: NodeIntent, before: Option<&NodeRecord>) -> Result<(Turn, Option<NodeIntent>)> {
         let (state, mut linux) = (self.state_without_node()?, Linux::new(&self.paths));
         let known = before.map(|record| &record.intent);
@@ -219,12 +220,12 @@ impl Net {
         Ok((Turn { state, record, linux, report, stale: None }, asked))
     }
 
-    /// Goes on from what was applied last, all of which was looked at since `whole` if the same is wanted again. An error says that
-    /// something else is there.
+    /// Applies the changes since `applied`. If the intent is unchanged, `whole` is when a full scan that confirmed it
+    /// started. An error means that the kernel differs from the cached state.
     fn go_on(&self, mut applied: Applied, whole: Option<Instant>, turn: &mut Turn) -> Result<Applied> {
         let (path, record) = (self.paths.node(), Arc::clone(&turn.record));
         let excerpt = Excerpt::of(&applied.state, &turn.state);
-        // While nothing happens, files are made whole: shims of an earlier release know of no amendments.
+        // When idle, files are rewritten in full: shims of an earlier release cannot read delta files.
         match &excerpt {
             Some(excerpt) if whole.is_none() && (excerpt.changes.others.is_empty() || turn.state.has_no_old_shim()) => {
                 let length = record.intent.endpoints.len() + record.intent.services.len();
@@ -258,7 +259,7 @@ impl Net {
         Ok(applied)
     }
 
-    /// Goes by nothing that is known.
+    /// Reconciles with a full scan, ignoring the cached state.
     fn begin_anew(&self, is_unknown: bool, turn: &mut Turn) -> Result<Applied> {
         let file = RecordFile::store(&self.paths.node(), &turn.record)?;
         let known = self.repair(&turn.state, is_unknown, self.vigil().listen(), &mut turn.linux, &mut turn.report)?;
@@ -268,9 +269,9 @@ impl Net {
         Ok(Applied { state, record, asked: None, file, names, known, looked: Instant::now() })
     }
 
-    /// Since when everything that could be made is known to be as it was applied last, if the same is wanted again. This is
-    /// looked at without the lock: nobody who starts or ends a container waits for it. Where he changes something meanwhile, it is
-    /// looked at again.
+    /// If the intent is unchanged, scans the kernel, and returns the scan's start time if everything that was applied
+    /// is intact. Runs without the lock, so that containers starting or stopping do not wait; if one changes something
+    /// meanwhile, the scan is repeated.
     fn whole_since(&self, wanted: &NodeIntent) -> Option<Instant> {
         let is_wanted = |applied: &&Applied| applied.wanted() == wanted;
         let of_applied = |applied: &Applied| (applied.record.clone(), applied.known.unsettled.clone());
@@ -281,7 +282,7 @@ impl Net {
         ops.iter().all(|op| unsettled.contains(&op.place())).then_some(began)
     }
 
-    /// What is planned, and what it takes for all of it to be so. Changes nothing, but that the `vigil` has namespaces numbered.
+    /// Returns the plan and the operations needed to reach it. Changes nothing, except that `vigil` assigns NSIDs.
     pub(crate) fn look(&self, state: &State, vigil: &mut Vigil, linux: &mut Linux) -> Result<(Plan, Vec<Op>)> {
         let (desired, mut scope) = self.desired(state, linux)?;
         let round = vigil.begin(&self.paths, &desired);
@@ -299,8 +300,8 @@ impl Net {
         Ok((desired, ops))
     }
 
-    /// Looks at everything, and makes what is missing. After a start, and with another intent, it `is_unknown` for which changes
-    /// connections were forgotten.
+    /// Runs a full scan and applies what is missing. `is_unknown` is set after a start or a change of intent, when it
+    /// is unknown which conntrack entries were already deleted.
     pub(crate) fn repair(
         &self,
         state: &State,
@@ -317,7 +318,8 @@ impl Net {
         let unsettled = failed.keys().flat_map(|part| parts.places(part, &ops)).collect();
         report.failures.extend(failed.into_iter().map(|(part, error)| failure(part, error)));
         report.operations = ops.len();
-        // At once: others than the agent repair, too, and would cut connections to backends that it has added meanwhile.
+        // Delete synchronously: other processes than the agent repair too, and would otherwise cut connections to
+        // backends that it has added meanwhile.
         Stale::new(state, None, |place| is_unknown || has_new_rules(&ops, place)).with_all_senders().forget(linux);
         if has_new_rules(&ops, &Place::Host) {
             forget_overlooked(state, linux);
@@ -326,8 +328,8 @@ impl Net {
         Ok(Known::new(plan, unsettled))
     }
 
-    /// Makes what differs from what is known to be there. An error says that something else is there. What fails where that was
-    /// just looked at only fails again, and is in the report.
+    /// Applies the difference from the cached state. An error means that the kernel differs from it. Failures in
+    /// namespaces that were just observed would only recur, and go into the report.
     fn change(&self, applied: &mut Applied, turn: &mut Turn) -> Result<Known> {
         let Turn { state, record, linux, report, stale } = turn;
         let Known { plan, unsettled, .. } = std::mem::take(&mut applied.known);
@@ -371,8 +373,8 @@ impl Net {
         Ok(Known::new(Plan { places }, failing.into_iter().flatten().collect()))
     }
 
-    /// Brings the balancers up to a `state` in which a container has other ports: they leave to the host the tasks that it leads to by
-    /// itself. The lock is held. What does not come about is left to the next look.
+    /// Updates the balancers for a `state` in which a container's ports changed: they skip the tasks that the host
+    /// forwards to directly. The caller holds the lock. Failures are left to the next scan.
     pub(crate) fn follow_containers(&self, state: State, linux: &mut Linux) {
         let mut applied = self.applied();
         let is_it =
@@ -384,25 +386,26 @@ impl Net {
         applied.known.amend(&mut ops);
         applied.state = state;
         if let Err(failure) = apply::up(linux, &ops) {
-            tracing::debug!(%failure, "the balancers are not as they were known to be");
+            tracing::debug!(%failure, "cannot update the balancers incrementally");
         }
     }
 
-    /// Leaves word for other processes of the swarm's networks, by id: why one could not be made, `None` if it may be joined.
+    /// Publishes the status of the swarm's networks to other processes, by id: why one could not be created, or `None`
+    /// if it can be joined.
     pub fn note_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
         let path = self.paths.outcomes();
-        // No word is better than an outdated one.
+        // No file is better than an outdated one.
         if outcomes.is_empty() || files::store_news(&path, outcomes).is_err() {
             std::fs::remove_file(path).ok();
         }
     }
 
-    /// What was given to [`Net::note_outcomes`] last. An agent of an earlier release leaves no word.
+    /// The last value given to [`Net::note_outcomes`]. An agent of an earlier release writes none.
     pub fn outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
         skep_common::files::load(&self.paths.outcomes()).ok().flatten()
     }
 
-    /// Whether this process is an agent, which looks at everything every few seconds.
+    /// Whether this process is an agent, which runs a full scan every few seconds.
     pub(crate) fn is_looked_after(&self) -> bool {
         self.applied().is_some()
     }
@@ -415,8 +418,8 @@ impl Net {
         self.vigil.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leads none of the mesh's clients to this node's own tasks, which are all about to end. For each that ends while it serves,
-    /// the host's rules would be planned whole: that is all that it costs where this fails.
+    /// Stops sending routing mesh clients to this node's own tasks, which are all about to stop. If this fails, the
+    /// only cost is that the host's rules are planned in full for each task that stops while serving.
     pub fn pass_over_own_tasks(&self) {
         let Ok(Some(mut intent)) = self.wanted_last() else { return };
         let on_mesh = intent.networks.iter().filter(|it| it.ingress).flat_map(|mesh| intent.endpoints.on(&mesh.id));
@@ -429,7 +432,7 @@ impl Net {
         }
         intent.endpoints.extend(own);
         if let Err(failure) = self.apply_node(&intent) {
-            tracing::debug!(%failure, "the tasks leave the mesh one by one");
+            tracing::debug!(%failure, "cannot drain local tasks; they will leave the mesh one by one");
         }
     }
 
@@ -506,7 +509,7 @@ fn amend(known: &mut Known, mut ops: Vec<Op>, excerpt: &Excerpt, turn: &mut Turn
     Ok(())
 }
 
-/// The intent without encrypted overlays that are new here, if there are any and this kernel seals nothing.
+/// The intent without its new encrypted overlays, if there are any and this kernel lacks IPsec.
 fn without_unsealable(
     wanted: &NodeIntent,
     known: Option<&NodeIntent>,
@@ -527,7 +530,8 @@ fn without_unsealable(
     (Some(wanted.without_strays(None)), failures)
 }
 
-/// A container may have led its traffic elsewhere, through a tunnel say: only what is made anew gets its default route back.
+/// A container may have rerouted its traffic, through a VPN for example: its default route is restored only if the link
+/// is recreated.
 fn leave_routes(observed: &mut Plan, desired: &Plan) {
     for (place, wanted) in &desired.places {
         let Some(space) = observed.places.get_mut(place).filter(|_| is_sandbox(place)) else { continue };

@@ -1,4 +1,4 @@
-//! The record files of the node's overlays, which it alone writes.
+//! Writes the DNS record files of the node's overlay networks, as their only writer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::state::{NodeRecord, State};
 pub(super) struct Names(BTreeMap<NetworkId, (RecordFile, Amended<String, Answer>)>);
 
 impl Names {
-    /// Writes the names of every overlay on which others are than `before`; with nothing before, of all.
+    /// Writes the records of every overlay whose members differ from `before`; of all, if that is `None`.
     ///
     /// # Errors
     /// A file cannot be written, or one of a network that is gone not be removed.
@@ -72,7 +72,7 @@ impl Names {
 
 fn of(state: &State, residents: &Residents<'_>, network: &OverlayIntent) -> RecordFile {
     let mut names = dns_records::overlay(residents, network, state.ipv6_subnet(network));
-    // Who is on an overlay goes out by way of this bridge.
+    // Containers on an overlay reach the outside through this bridge.
     names.subnets.extend(state.gateway_bridge().map(dns_records::subnets).unwrap_or_default());
     names
 }

@@ -1,8 +1,9 @@
-//! What a change of backends and services concerns, and nothing else: so it is planned at the cost of the change. Pure.
+//! Partial planning: plans only the backends and services that a change affects, so that the cost depends on the
+//! change. Does no I/O.
 //!
-//! What is planned for one service follows from nothing of another. So the few that change are planned as they were and as they
-//! are to be, as if there were no others, and what tells the two plans apart is what tells the whole ones apart. Property
-//! (tested): its operations reach the whole plan. Where a change is more than that, there is no excerpt, or no operations.
+//! One service's plan does not depend on another's. So the changed services are planned before and after, as if there
+//! were no others, and the diff of those two plans equals that of the full plans. Property (tested): its operations
+//! reach the full plan. For a larger change there is no excerpt, or it yields no operations.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -22,7 +23,7 @@ use crate::plan;
 use crate::reconcile::diff;
 use crate::state::{NodeRecord, State};
 
-/// Of two states, what is concerned by that in which they differ.
+/// The parts of two states that their difference affects.
 #[derive(Debug)]
 pub(crate) struct Excerpt {
     pub(crate) before: State,
@@ -34,7 +35,8 @@ pub(crate) struct Excerpt {
 }
 
 impl Excerpt {
-    /// Of two states whose intents have no strays; `None` unless only containers, endpoints and services differ.
+    /// The intents must have no members of unlisted networks. `None` unless only containers, endpoints and services
+    /// differ.
     pub(crate) fn of(before: &State, after: &State) -> Option<Self> {
         let (old, new) = before.node.as_deref().zip(after.node.as_deref())?;
         if before.kernel != after.kernel || before.gateway_bridge() != after.gateway_bridge() || !old.has_frame_of(new)
@@ -73,7 +75,7 @@ impl Excerpt {
         })
     }
 
-    /// What has to be done; `None` where something changes that services have in common, of which it is not known here whether
+    /// The operations to apply; `None` if something shared between services changes, as it is unknown here whether
     /// others still need it.
     pub(crate) fn operations(&self) -> Option<Vec<Op>> {
         // Containers bring the host's rules up to date as they come and go, and leave the balancers as they are.
@@ -96,19 +98,20 @@ impl Excerpt {
         lost.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
     }
 
-    /// Whether one of these services has a port over UDP on the mesh. Only their senders are held to a way by the host.
+    /// Whether one of these services publishes a UDP port on the mesh. Only those flows are pinned by the host's
+    /// conntrack.
     pub(super) fn publishes_udp(&self) -> bool {
         self.after.node.iter().any(|node| !node.intent.services.published(PortProtocol::Udp).is_empty())
     }
 
-    /// Where senders over UDP may be misled afterwards.
+    /// The namespaces in which UDP flows may be misrouted afterwards.
     pub(super) fn misleading(&self) -> BTreeSet<Place> {
         let both = self.before.node.iter().zip(&self.after.node);
         both.flat_map(|(before, after)| udp_conntrack::misleading(&before.intent, &after.intent)).collect()
     }
 }
 
-/// The endpoints of containers that have come, gone or changed: whether the host leads to one by itself depends on that.
+/// The endpoints of added, removed or changed containers: whether the host forwards to one directly depends on them.
 fn of_other_containers<'a>(
     before: &'a State,
     after: &'a State,
@@ -124,8 +127,8 @@ fn of_other_containers<'a>(
     legs.filter_map(|leg| intent.endpoint(&leg.network, leg.address.addr()))
 }
 
-/// The endpoints that have not `changed` and belong in the excerpt: the other tasks of these services, and of each other node of
-/// which something has changed one that stays, for frames are taken from a node as long as it has any.
+/// The unchanged endpoints that belong in the excerpt: the other tasks of these services, and one remaining endpoint of
+/// each affected remote node, because a node's frames are accepted as long as it has any.
 fn beside<'a>(
     intent: &NodeIntent,
     services: &BTreeSet<ServiceKey>,
@@ -162,7 +165,7 @@ fn with_only(record: &NodeRecord, services: &BTreeSet<ServiceKey>, endpoints: En
     NodeRecord { intent, marks, mesh_entries: record.mesh_entries.clone(), ..*record }
 }
 
-/// The operation as it is carried out among all other services, if it leaves alone what they have.
+/// Converts an operation for use among all other services; `None` if it would affect them.
 fn of_single_services(op: Op) -> Option<Op> {
     match op {
         Op::SetFirewall { place, ruleset, before } => {

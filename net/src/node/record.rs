@@ -1,4 +1,4 @@
-//! The node's record: what is chosen here for an intent, and how others read it.
+//! The node's record: the intent plus the choices made locally for it (marks, addresses, balancer), and how to read it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -32,7 +32,8 @@ pub(super) type RecordFile = Amended<EndpointKey, Arc<OverlayEndpoint>, ServiceK
 pub(super) type RecordChanges = Changes<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, Marked>;
 
 impl Net {
-    /// The node's record, without strays; `None` outside of a swarm. Who has written it need not read it.
+    /// The node's record, without members of unlisted networks; `None` outside of a swarm. The process that wrote it
+    /// uses its cached copy.
     ///
     /// # Errors
     /// It cannot be read.
@@ -53,7 +54,7 @@ impl Net {
         self.balancer(in_use)
     }
 
-    /// The one in use stays, unless another is chosen: with it go all connections.
+    /// The balancer in use stays unless another is configured: switching drops all connections.
     fn balancer(&self, in_use: Option<Backend>) -> Backend {
         let best = || if ipvs::is_usable() { Backend::Ipvs } else { Backend::Nftables };
         self.chosen_balancer.or(in_use).unwrap_or_else(best)
@@ -73,7 +74,7 @@ impl Net {
         if let Some(known) = before.filter(|known| !is_local && known.tunnel_address == intent.data_path_address) {
             (tunnel_address, underlay_mtu) = (known.tunnel_address, known.underlay_mtu);
         }
-        // Nor is a route that is gone a reason to seal by another address.
+        // Nor is a missing route a reason to encrypt with another source address.
         let inner = || inner_address(&intent).or_else(|| before?.inner_address);
         let inner_address = if tunnel_address.is_unspecified() { inner() } else { None };
         let ingress = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
@@ -124,7 +125,7 @@ fn amend(record: &mut NodeRecord, changes: RecordChanges) {
     }
 }
 
-/// Over which balancers clients of the mesh come in, on any node.
+/// The addresses of all nodes' balancers through which mesh clients arrive.
 fn mesh_entries(intent: &NodeIntent) -> Vec<Ipv4Addr> {
     let Some(ingress) = intent.networks.iter().find(|network| network.ingress) else { return Vec::new() };
     let others = intent.endpoints.of(&ingress.id, None).filter(|endpoint| endpoint.names.is_empty());

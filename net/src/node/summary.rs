@@ -1,8 +1,8 @@
-//! The node's record in brief, for other processes than the agent: the whole grows with the swarm, and every task's shim would
-//! read it under the lock.
+//! A summary of the node's record for processes other than the agent: the full record grows with the swarm, and every
+//! task's shim would read it under the lock.
 //!
-//! Invariant: a brief names the very files that it is of. One that a kill or an earlier release has left beside others counts for
-//! nothing, and the whole is read.
+//! Invariant: a summary identifies the exact files that it summarizes. One left next to other files by a kill or an
+//! earlier release is ignored, and the full record is read.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -22,18 +22,18 @@ struct Brief {
     /// The record's file and its amendments.
     of: [Option<Stamp>; 2],
     frame: Arc<NodeRecord>,
-    /// Addresses that containers here have on the mesh's network, and to which no client is led.
+    /// The ingress network addresses of local containers that get no clients.
     passed_over: BTreeSet<Ipv4Addr>,
 }
 
 impl Net {
-    /// Leaves the brief of the record that was just written. The lock is held.
+    /// Writes the summary of the record that was just stored. The caller holds the lock.
     pub(super) fn leave_brief(&self, node: &NodeRecord, state: &State) {
         let legs = state.records().filter_map(|record| node.mesh_leg(record));
         let passed_over = legs.filter(|leg| !node.serves(leg)).map(|leg| leg.address.addr()).collect();
         let brief = Brief { of: self.stamps(), frame: Arc::new(node.frame()), passed_over };
         if let Err(failure) = files::store_news(&self.paths.brief(), &brief) {
-            tracing::debug!(%failure, "others have to read the whole record");
+            tracing::debug!(%failure, "cannot write the node summary; other processes will read the full record");
         }
     }
 
@@ -50,7 +50,7 @@ impl Net {
         self.brief().filter(tells).map(|brief| brief.frame)
     }
 
-    /// `None` for the agent, too, which knows the whole.
+    /// `None` in the agent too, which has the full record.
     fn brief(&self) -> Option<Brief> {
         if self.is_looked_after() {
             return None;

@@ -1,5 +1,6 @@
-//! Senders over UDP who are not led where they should be. The kernel leads each datagram as it led the first from that port, for as
-//! long as they keep coming: also to nobody, where a service had no task then, and to a service that has the port or the address no more.
+//! Deletes the conntrack entries of misrouted UDP flows. The kernel translates every datagram like the first from that
+//! port for as long as they keep coming: even to no backend, if the service had no task then, or to a service that no
+//! longer has the port or address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,7 +30,8 @@ fn is_served(intent: &NodeIntent, service: &ServiceIntent) -> bool {
         && intent.endpoints.of(&service.network, Some(&service.id)).any(|task| task.serving)
 }
 
-/// Where a change may leave senders misled. The intents need not have more than the services that it concerns.
+/// The namespaces in which a change may leave UDP flows misrouted. The intents need to contain only the affected
+/// services.
 pub(super) fn misleading(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<Place> {
     let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<Port> {
         intent.service(&service.network, &service.id).into_iter().flat_map(|service| ports(service)).collect()
@@ -50,7 +52,7 @@ pub(super) fn misleading(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<Pl
     places
 }
 
-/// Has the kernel see them as new, in these places.
+/// Deletes the misrouted flows in these namespaces.
 pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>, linux: &mut Linux) {
     let mesh = [node.ingress_gateway_address.map(IpAddr::from), state.mesh_ipv6_address().map(IpAddr::from)];
     for network in node.intent.networks.iter().filter(|network| network.lb_address.is_some()) {
@@ -95,7 +97,7 @@ pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>,
     }
 }
 
-/// Whether the host has led a connection to a task of its own by a port of the mesh.
+/// Whether the host forwarded a mesh port's connection directly to a local task.
 fn is_near(state: &State, connection: &Connection) -> bool {
     let is_asked =
         |port: &PublishedPort| port.protocol == PortProtocol::Udp && port.published == connection.destination_port;

@@ -1,8 +1,8 @@
-//! Nobody takes the address of somebody else: what containers send over a bridge is looked at where it comes in.
+//! Anti-spoofing rules: the source MAC and IP addresses of frames from containers are checked at the bridge port.
 //!
-//! Whoever may send raw frames could otherwise answer for a neighbour, for the gateway or for a service. A packet from
-//! where it says that it is from costs one lookup. Addresses that nobody was given can be used, as by containers that
-//! route for others or hold one together; on an overlay, the swarm gives out the whole subnet.
+//! Without them, a container that can send raw frames could impersonate a neighbour, the gateway or a service. A packet
+//! with a legitimate source costs one lookup. Unassigned addresses remain usable, for example by containers that route
+//! for others or share a virtual IP. On an overlay, the swarm assigns the whole subnet.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use crate::model::{Family, Firewall, Layer, Place, Plan};
 use crate::model::{ipv6, names};
 use crate::state::{SandboxRecord, State};
 
-/// What is whose: port, MAC address, and with it an address of each family.
+/// Sets of allowed sources, one per family: port, MAC address and IP address.
 const OWN: &str = "own";
 const OWN_IPV6: &str = "own-ipv6";
 /// Port and MAC address alone.
@@ -34,13 +34,13 @@ const SENDERS: &str = "senders";
 const NETWORKS: &str = "networks";
 /// The ports on networks with IPv6 whose containers are kept apart by rules.
 const APART: &str = "apart";
-/// What somebody has on one of the networks.
+/// Sets of the addresses assigned on any of the networks.
 const MACS: &str = "macs";
 const ADDRESSES: &str = "addresses";
 const ADDRESSES_IPV6: &str = "addresses-ipv6";
 /// An overlay's chain.
 const OTHERS: &str = "others";
-/// Before addresses are translated, and before the bridge learns who is where.
+/// Runs before NAT and before the bridge's MAC learning.
 const BEFORE_ALL: i32 = -300;
 
 /// Adds the rules to those namespaces of a plan in which there are bridges of ours.
@@ -58,7 +58,7 @@ pub(crate) fn guard(state: &State, plan: &mut Plan) {
     }
 }
 
-/// Somebody on a bridge, and what is his.
+/// A member of a bridge, with its assigned addresses.
 struct Resident {
     /// `None` for the host itself.
     port: Option<String>,
@@ -96,7 +96,7 @@ fn legs(state: &State, network: &NetworkId) -> Vec<Resident> {
     state.records().flat_map(of).collect()
 }
 
-/// The host's rules; none while nobody is on its bridges.
+/// The host's rules; none while its bridges have no members.
 fn on_host(state: &State) -> Option<Firewall> {
     let mut residents = Vec::new();
     let mut networks = Map::new(NETWORKS, &[Key::Link], Data::Verdict);
@@ -198,13 +198,14 @@ fn on_overlay(state: &State, network: &OverlayIntent) -> Firewall {
     Firewall::new(Ruleset { layer: Layer::Frames, maps: own(&legs(state, &network.id)), chains })
 }
 
-/// A tunnel looks for its way, and for what seals, by the frame's mark: so it does when somebody has flushed the host's rules, too.
+/// The VXLAN device looks up its route and IPsec policy by the frame's mark. Marking here keeps traffic encrypted even
+/// if the host's rules are flushed.
 fn seal() -> Chain {
     let mark = rule([ruleset::outgoing_link(names::OVERLAY_VXLAN, true), ruleset::set_mark(xfrm::MARK)]);
     Chain::base("seal", "filter", Hook::Postrouting, 0, vec![mark])
 }
 
-/// What is whose.
+/// Builds the sets of allowed sources.
 fn own(residents: &[Resident]) -> Vec<Map> {
     let with_addresses = |name, key, family| {
         let keys = residents.iter().filter_map(|resident| Some((resident, resident.sender()?)));
@@ -230,8 +231,8 @@ fn load_sender() -> Rule {
     vec![ruleset::load_port(), Claim::Mac.load(4)]
 }
 
-/// Lets through what is from whom it says, unless it is `forbidden`, and has the rest looked at. What a network's balancer sends is from
-/// anybody.
+/// Accepts frames with a legitimate source, unless they match `forbidden`, and passes the rest to `look`. A network's
+/// load balancer may send from any source address.
 fn guarding(balancer: Option<String>, forbidden: Option<Rule>, look: &Rule) -> Chain {
     let accept_own = |is_made: Rule, claim: Claim| {
         let own = if claim.family() == Some(Family::Ipv6) { OWN_IPV6 } else { OWN };
@@ -243,13 +244,13 @@ fn guarding(balancer: Option<String>, forbidden: Option<Rule>, look: &Rule) -> C
     rules.push(accept_own(source_match::plain_ipv4(), Claim::Ipv4));
     rules.extend(source_match::hidden().chain(forbidden).map(|frame| rule([frame, ruleset::discard()])));
     rules.extend([Claim::Arp, Claim::Advertisement].map(is_own));
-    // Whoever it is from: it speaks for another.
+    // Checked whatever its source, since it advertises another address.
     rules.push(rule([Claim::Advertisement.is_made(), look.clone()]));
     rules.extend([is_own(Claim::Ipv6), look.clone()]);
     Chain::base("guard", "filter", Hook::Prerouting, BEFORE_ALL, rules)
 }
 
-/// Drops what claims something that `is_taken`.
+/// Drops frames that claim an address for which `is_taken` matches.
 fn others(is_taken: impl Fn(Claim) -> Vec<Rule>) -> Vec<Rule> {
     let claims = [Claim::Ipv4, Claim::Arp, Claim::Ipv6, Claim::Advertisement, Claim::Mac];
     let drop = |claim: Claim| {

@@ -1,10 +1,9 @@
-//! Load balancing: two ways to do the same, behind one trait.
+//! Service load balancing, with an IPVS and an nftables implementation behind one trait.
 //!
-//! Used by plan, in the namespaces that hold virtual addresses. Both spread new connections to a
-//! virtual address (any port), or to a published port, over the serving backends; both
-//! make them appear to come from the balancer's own address where answers would not come back through it otherwise;
-//! both let a backend that stopped serving keep the connections it has. Some connections are balanced by nftables on every
-//! kernel: `IpvsBalancer` says which, and why.
+//! Used by plan, in the namespaces that hold virtual addresses. Both spread new connections to a virtual address (any
+//! port), or to a published port, over the serving backends; both SNAT them to the balancer's own address where replies
+//! would otherwise bypass it; both let a draining backend keep its connections. Some connections are balanced by
+//! nftables on every kernel: `IpvsBalancer` says which, and why.
 
 use crate::model::intent::SLOTS;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,11 +23,11 @@ use crate::model::ruleset::{Value, Verdict, rule};
 use crate::model::{Family, Firewall, Space};
 use crate::plan::{TRANSPORTS, transports_set};
 
-/// How a table of rules writes the balanced addresses, which are kept as those of IPv4.
+/// The address family in which a table expresses the balanced addresses, which are stored as IPv4.
 #[derive(Debug, Clone, Copy)]
 enum Notation {
     Ipv4,
-    /// Those that go with them in this subnet.
+    /// The corresponding IPv6 addresses in this subnet.
     Ipv6(Ipv6Net),
 }
 
@@ -62,19 +61,19 @@ impl Notation {
     }
 }
 
-/// What one namespace balances.
+/// The load balancing configuration of one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Balancing {
     /// Those of the network.
     pub(crate) subnets: Vec<Ipv4Net>,
-    /// The address connections appear to come from.
+    /// The SNAT source address.
     pub(crate) own: Ipv4Addr,
     /// The link over which published ports arrive, if they do.
     pub(crate) entry: Option<String>,
-    /// The networks of clients that appear to come from `own`; `None`: all do.
+    /// The client networks that are SNATed to `own`; `None` means all.
     pub(crate) masked: Option<Vec<IpNet>>,
     pub(crate) services: Vec<Virtual>,
-    /// Whether this kernel's IPVS keeps a client waiting who takes a port again.
+    /// Whether this kernel's IPVS delays a client that reuses a source port.
     pub(crate) delays_reuse: bool,
 }
 
@@ -87,7 +86,7 @@ pub(crate) struct Virtual {
     /// How long a connection without traffic keeps its backend; `None`: as long as the kernel has it.
     pub(crate) idle_seconds: Option<u32>,
     pub(crate) ports: BTreeSet<(PortProtocol, u16)>,
-    /// Those of them at which all clients appear to come from the balancer.
+    /// The ports on which all clients are SNATed.
     pub(crate) masked: BTreeSet<(PortProtocol, u16)>,
     /// Backends by weight: 1 serving, 0 draining.
     pub(crate) backends: BTreeMap<Ipv4Addr, u32>,
@@ -111,7 +110,7 @@ const MASKED: &str = "masked";
 const BACKENDS: &str = "backends";
 const CHOOSE: &str = "choose";
 
-/// The maps that lead to services.
+/// The names of the nftables maps that look up a service.
 #[derive(Clone, Copy)]
 struct Entries {
     /// From virtual addresses.
@@ -123,10 +122,11 @@ struct Entries {
 const TO_CHAINS: Entries = Entries { addresses: "addresses", ports: "ports" };
 const TO_MARKS: Entries = Entries { addresses: "marked-addresses", ports: "marked-ports" };
 
-/// Marks packets for IPVS, and has the others balanced as [`NftablesBalancer`] does: UDP, whose senders IPVS leads to their backend
-/// until that is gone; services with a time-out, as it has one for all; and those that keep a client at his backend, for whom it would
-/// choose another than nodes without it. Where it delays clients, it gets only what rules cannot do. Both know all services,
-/// so that connections outlast a service's move from one to the other.
+/// Marks packets for IPVS, and balances the rest as [`NftablesBalancer`] does: UDP, because IPVS sends a client to the
+/// same backend until that is gone; services with an idle timeout, because IPVS has only a global one; and
+/// source-hashed services, because IPVS would choose a different backend than nodes without it. Where IPVS delays port
+/// reuse, it gets only what nftables cannot do. Both know all services, so that connections survive a service's move
+/// from one to the other.
 struct IpvsBalancer;
 
 impl LoadBalancer for IpvsBalancer {
@@ -149,14 +149,14 @@ impl LoadBalancer for IpvsBalancer {
         space.services = balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
         let balance = |service: &Virtual| if is_marked(service) { service.balance } else { Balance::RoundRobin };
         space.balances = balancing.services.iter().map(|service| (service.mark, balance(service))).collect();
-        // Without `conn_reuse_mode`, who takes a port again goes where he went before, also to a backend that is to get nobody.
+        // Without `conn_reuse_mode`, a client that reuses a port goes to its previous backend, even a draining one.
         for name in ["conntrack", "conn_reuse_mode", "expire_nodest_conn", "expire_quiescent_template"] {
             space.sysctls.insert(format!("net/ipv4/vs/{name}"), "1".to_owned());
         }
     }
 }
 
-/// Translates destinations by a counter that goes round the backends, or by who asks.
+/// Balances with nftables DNAT, by round robin or source hash.
 struct NftablesBalancer;
 
 impl LoadBalancer for NftablesBalancer {
@@ -165,12 +165,12 @@ impl LoadBalancer for NftablesBalancer {
     }
 }
 
-/// Balances the IPv6 addresses that go with those of IPv4: by nftables on every kernel, as one way is enough for both.
+/// Balances the corresponding IPv6 addresses, with nftables on every kernel: one implementation is enough.
 pub(crate) fn arrange_ipv6(balancing: &Balancing, subnet: Ipv6Net, space: &mut Space) {
     space.firewall_ipv6 = Some(Firewall::new(translating(balancing, Notation::Ipv6(subnet), None)));
 }
 
-/// The rules that choose a backend for each connection, but for those that go `by_ipvs`, and lead it there and back.
+/// The rules that choose a backend for each connection not matched by `by_ipvs`, with DNAT and SNAT.
 fn translating(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
     let mut maps = vec![transports_set()];
     let mut chains = enter(balancing, notation, by_ipvs, &mut maps);
@@ -181,7 +181,7 @@ fn translating(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -
     Ruleset { layer: notation.family().into(), maps, chains }
 }
 
-/// The chains that choose a backend for each connection, and lead it there.
+/// The prerouting chains that choose a backend for each connection and DNAT to it.
 ///
 /// A service's chain only marks the connection with one of its slots, and one map has the backends of all slots. With a map for
 /// each service the kernel would, for each change, look through all maps for a name, and check all chains again
@@ -222,14 +222,14 @@ fn enter(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule
     chains
 }
 
-/// Of SCTP, kernels need not know connections.
+/// Rules that set a service's conntrack idle timeout. SCTP is omitted, as a kernel may lack conntrack for it.
 fn time_outs(service: &Virtual) -> Vec<Rule> {
     let of = |seconds| [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| TimeOut { protocol, seconds });
     let all = service.idle_seconds.into_iter().flat_map(of);
     all.map(|time_out| vec![E::SetTimeOut(time_out)]).collect()
 }
 
-/// Whose connections, of those that are balanced, leave with the balancer's own address.
+/// The postrouting rules that SNAT balanced connections to the balancer's own address.
 fn leave(balancing: &Balancing, notation: Notation, balanced: &[fn() -> Rule], maps: &mut Vec<Map>) -> Vec<Rule> {
     let subnets: Vec<IpNet> = match notation {
         Notation::Ipv4 => balancing.subnets.iter().copied().map(IpNet::from).collect(),
@@ -261,10 +261,10 @@ fn serving(service: &Virtual) -> Vec<Ipv4Addr> {
     service.backends.iter().filter(|(_, weight)| **weight > 0).map(|(backend, _)| *backend).collect()
 }
 
-/// What clients are divided into, so that each part can keep its backend while others come and go.
+/// The number of hash buckets for clients, so that a bucket keeps its backend while other backends come and go.
 const PLACES: u32 = 256;
 
-/// The backend of each part: of all that serve, the one that this part likes best, on every node.
+/// The backend of each bucket, by rendezvous hashing, so that all nodes agree.
 fn places(backends: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
     let liking = |place: u32, backend: &Ipv4Addr| Digest::mixed(&(place, backend.octets()));
     (0..PLACES).filter_map(|place| backends.iter().copied().max_by_key(|backend| liking(place, backend))).collect()
@@ -294,12 +294,12 @@ fn entries(
     std::iter::once(addresses).chain(balancing.entry.is_some().then_some(ports)).collect()
 }
 
-/// `meta l4proto @transports`: ping and the like are for the virtual address's holder to answer.
+/// `meta l4proto @transports`: ICMP and the like are answered by the holder of the virtual address.
 fn transports() -> Rule {
     vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }]
 }
 
-/// The rules that find a packet's service in these maps, and do `with` each what is to be done.
+/// The rules that look up a packet's service in these maps; `with` supplies the action for each map.
 fn look_up(balancing: &Balancing, names: Entries, family: Family, with: impl Fn(&str) -> Rule) -> Vec<Rule> {
     let mut rules = vec![rule([transports(), vec![ruleset::load_destination(family)], with(names.addresses)])];
     if let Some(entry) = &balancing.entry {

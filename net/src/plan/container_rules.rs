@@ -1,7 +1,9 @@
-//! A container's share of the rules that all have in common, so that it comes and goes at its own cost, whoever else is there.
+//! Incremental updates of the shared firewall rules for one container, so that connecting or disconnecting it costs the
+//! same however many others exist.
 //!
-//! That of most is some elements of the guards' sets. Property (tested): these operations reach the whole plan. Only where another has
-//! asked for the very MAC address that follows from its address, that is unguarded once it has gone, until the agent's next look.
+//! For most containers these are a few elements of the anti-spoofing sets. Property (tested): the operations give the
+//! same result as the whole plan. One exception: if another container requested the MAC address derived from this one's
+//! IP address, that MAC address is unprotected after this one leaves, until the agent's next reconciliation.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use crate::model::op::Op;
 use crate::model::{Place, Plan};
 use crate::state::{SandboxRecord, State};
 
-/// The guards without a container, and with it.
+/// The anti-spoofing rules without a container, and with it.
 pub(crate) struct Share {
     without: Plan,
     with: Plan,
@@ -32,7 +34,7 @@ impl Share {
         let mut few = state.without_containers();
         let mut others = others.filter(|other| other.intent.id != record.intent.id);
         for leg in record.sandbox.endpoints.iter().filter(|leg| !leg.overlay) {
-            // A bridge's rules come with the first who is on it.
+            // A bridge's rules are created with its first container.
             let network = state.networks.get(&leg.network).filter(|network| network.is_bridged())?;
             while !few.in_use(network) {
                 let other = others.next()?;

@@ -1,4 +1,4 @@
-//! Which names a network knows: the content of its DNS record file.
+//! Builds the DNS records of each network: the content of its record file.
 
 use std::net::Ipv4Addr;
 
@@ -25,11 +25,12 @@ pub(crate) fn local(state: &State, network: &NetworkDefinition) -> RecordFile {
     file
 }
 
-/// This machine's single containers on an overlay, if it has any. Whether a task is to be found, only the managers know.
+/// Records of this host's standalone containers on an overlay, if any. Only the managers decide whether a task is
+/// resolvable.
 pub(crate) fn here(state: &State, network: &NetworkId) -> Option<RecordFile> {
     let node = state.node.as_ref()?;
     let mut file = RecordFile::new(&node.overlay(network)?.name);
-    // A single one may be unheard of; a task is known before it is started.
+    // A standalone container may be missing from the intent; a task is in it before it starts.
     let is_single =
         |leg: &Endpoint| node.intent.endpoint(network, leg.address.addr()).is_none_or(|it| it.service.is_none());
     add_containers(&mut file, state, |leg| leg.network == *network && is_single(leg));
@@ -45,7 +46,8 @@ fn add_containers(file: &mut RecordFile, state: &State, is_meant: impl Fn(&Endpo
     }
 }
 
-/// Those of a network's subnets that are this machine's alone: on a link of the host, others may know who has an address.
+/// The subnets of a network for which this host is authoritative. With macvlan or ipvlan, other servers may know an
+/// address.
 pub(crate) fn subnets(network: &NetworkDefinition) -> Vec<IpNet> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
     let own = network.subnet.map(IpNet::from).into_iter().chain(ipv6);
@@ -85,7 +87,7 @@ pub(crate) fn overlay(residents: &Residents<'_>, network: &OverlayIntent, ipv6_s
     file
 }
 
-/// Whether a name is one that a service on a network has, also while it leads nowhere.
+/// Whether a name belongs to a service on the network, even if it currently resolves to no address.
 pub(crate) fn is_of(services: &Services, network: &NetworkId, name: &str) -> bool {
     let is_own = |name: &str| services.has_name(network, name);
     is_own(name) || name.strip_prefix("tasks.").is_some_and(is_own)

@@ -1,4 +1,4 @@
-//! Who is on each overlay, found without looking through everybody.
+//! An index of the endpoints, tasks and services on each overlay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl<'a> Residents<'a> {
         residents
     }
 
-    /// Everybody on a network.
+    /// All endpoints on a network.
     pub(crate) fn endpoints(&self, network: &NetworkId) -> &[&'a OverlayEndpoint] {
         self.endpoints.get(network).map(Vec::as_slice).unwrap_or_default()
     }
@@ -62,7 +62,7 @@ impl<'a> Residents<'a> {
         self.services.get(network).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether the same are on a network in both.
+    /// Whether both have the same endpoints and services on a network.
     pub(crate) fn agree(&self, other: &Residents<'_>, network: &NetworkId) -> bool {
         self.endpoints(network) == other.endpoints(network) && self.services(network) == other.services(network)
     }

@@ -1,4 +1,5 @@
-//! The host's table: published ports in, masquerade out, bridges kept apart.
+//! Plans the host's nftables table: DNAT for published ports, masquerading of outbound traffic and isolation between
+//! bridges.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -50,7 +51,7 @@ pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 
-/// Packets of encrypted overlays are marked, for the kernel to seal them; those that come in unsealed, or would leave so, are dropped.
+/// Marks packets of encrypted overlays for IPsec, and drops those that arrive or would leave unencrypted.
 fn seal(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     let encrypted: Vec<&OverlayIntent> = intent.networks.iter().filter(|network| network.encrypted).collect();
     if encrypted.is_empty() {
@@ -61,12 +62,12 @@ fn seal(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     };
     let drop_unsealed = || rule([ruleset::came_unsealed(), ruleset::discard()]);
     let mut chains = vec![
-        // Its kind has the kernel look for the way anew, and with it for what seals.
+        // A `route` chain makes the kernel repeat the route lookup, and with it the IPsec policy lookup.
         Chain::base("seal", "route", Hook::Output, -150, each(&|| ruleset::set_mark(xfrm::MARK))),
         Chain::base("unsealed", "filter", Hook::Input, 0, each(&drop_unsealed)),
     ];
     if state.kernel.foresees_sealing {
-        // Somebody may have flushed the policies, or his rules, which come before these, give packets another mark.
+        // Another program may have flushed the policies, or its rules, which run before these, may change the mark.
         let keep_in = || rule([ruleset::leaves_unsealed(), ruleset::discard()]);
         chains.push(Chain::base("keep-in", "filter", Hook::Output, 1000, each(&keep_in)));
     }
@@ -92,7 +93,7 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
     let near = residents.map(|residents| local_ingress::near(state, &residents, family)).unwrap_or_default();
     let [mut any, mut one] = port_maps(state, family);
     let mut chains = Vec::new();
-    // Also while none is near: the first that is changes nothing but what is its own.
+    // Added even while there is no local task, so that the first one changes only its own entries.
     if let Some(mesh) = mesh {
         let (leading, choosing) = local_ingress::chains(&near, family, mesh, &any);
         maps.extend(leading);
@@ -131,9 +132,9 @@ fn keys(map: &Map, name: &str) -> Map {
     antispoof::set(name, &map.key, map.elements.iter().map(|(key, _)| key.clone()))
 }
 
-/// A segment outside of its window is not translated, and this machine would end its connection with a reset: a client's at the
-/// published port, and a container's to a client who appears as the gateway. Nothing that is forwarded is dropped for this, as its
-/// answers may take another way.
+/// Drops out-of-window TCP segments addressed to the host. They are not translated, so the host would reset the
+/// connection: a client's at the published port, or a container's to a client that appears as the gateway. Forwarded
+/// traffic is not dropped for this, since its replies may take another route.
 fn strays(family: Family) -> Vec<Rule> {
     let among = |set: &str| vec![E::InSet { set: set.to_owned() }];
     let ours = [
@@ -157,10 +158,11 @@ fn mesh_entry(state: &State, family: Family) -> Option<IpAddr> {
     }
 }
 
-/// From published ports to containers: those of one address first. The others do not get what is `spared`.
+/// DNAT rules from published ports to containers. Ports bound to one address come first; the others skip packets that
+/// match `spared`.
 ///
-/// A packet may meet rules from before a change and maps from after it, and so find no task that is near: the balancer has all
-/// of the mesh's ports behind those, whatever their tasks do.
+/// A packet may see rules from before a change and maps from after it, and so find no local task. The load balancer is
+/// therefore the fallback for all mesh ports, whatever the state of their tasks.
 fn translate(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule> {
     let into = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
@@ -174,9 +176,9 @@ fn translate(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule> 
     rules
 }
 
-/// Nothing from outside may address 127.0.0.0/8: a port published there is this machine's alone, and translation comes before the
-/// kernel would refuse the packet. Of ::1 it refuses them before. Nor may it be from there, which it takes from our bridges
-/// (`route_localnet`). Who is on an isolated network reaches none of this machine's addresses.
+/// Drops external packets to 127.0.0.0/8: a port published there is local to the host, and DNAT runs before the kernel
+/// would reject the packet. (For ::1 the kernel rejects first.) Also drops packets from that range, which the kernel
+/// accepts from our bridges (`route_localnet`). Containers on an isolated network reach none of the host's addresses.
 fn guard_host(networks: &[&NetworkDefinition]) -> Vec<Rule> {
     let own = loopback(Family::Ipv4);
     let from_outside = |is_own| rule([is_own, ruleset::incoming_link("lo", false), ruleset::discard()]);
@@ -224,7 +226,7 @@ fn port_maps(state: &State, family: Family) -> [Map; 2] {
     [any, one]
 }
 
-/// Whether somebody reaches a network's published ports at the containers' own addresses.
+/// Whether a network's published ports are directly reachable at the containers' own addresses.
 fn is_open(network: &NetworkDefinition, family: Family) -> bool {
     network.gateway_mode(family) == GatewayMode::Routed || network.trusted_links().next().is_some()
 }
@@ -267,7 +269,8 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
     }
 }
 
-/// Ports of the routing mesh that containers have on every address of this node, and so get what is meant for services.
+/// Routing mesh ports that a container has also published on all addresses of this node, so that it receives the
+/// service's traffic.
 pub(crate) fn displaced(state: &State) -> Vec<DisplacedPort> {
     let Some(services) = state.node.as_ref().map(|node| &node.intent.services) else { return Vec::new() };
     let is_of_mesh = |bound: &BoundPort| services.times_published((bound.protocol, bound.host_port)) > 0;
@@ -318,7 +321,7 @@ fn leaving(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     rules
 }
 
-/// Who reaches a network's containers at their own addresses, besides their neighbours.
+/// Rules that allow direct access to container addresses from outside the network.
 fn direct(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     let to_network = || ruleset::outgoing_link(&bridge_name(network), true);
     let to_open_port = || {
@@ -343,7 +346,7 @@ fn direct(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     rules
 }
 
-/// What passes between links. A machine that was no router before does not become one `only_for_us`.
+/// Rules of the forward chain. With `only_for_us`, a host that was not a router before forwards only skep's traffic.
 fn forward(networks: &[&NetworkDefinition], family: Family, only_for_us: bool) -> Vec<Rule> {
     let to_bridges = || ruleset::outgoing_link_in(BRIDGES);
     let mut rules = Vec::new();

@@ -1,8 +1,9 @@
-//! Clients of the mesh whose task is on the node that they ask: the host leads them there itself, over the gateway bridge.
+//! Fast path of the routing mesh: if a service has a task on the node that a client connects to, the host DNATs to it
+//! directly over the gateway bridge.
 //!
-//! That is the way of a container's own published port, and a third faster than by way of the balancer, which gets the others'
-//! share and spreads it over the other nodes' tasks. A service has all of its ports treated so, or none: the balancer has one
-//! list for all of them.
+//! This is the path of a container's own published port, and a third faster than going through the load balancer, which
+//! gets the remaining share and spreads it over the other nodes' tasks. It applies to all ports of a service or to
+//! none, because the balancer has one backend list for all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -48,12 +49,12 @@ pub(super) fn near<'a>(state: &'a State, residents: &Residents<'a>, family: Fami
 /// The tasks that the balancer leaves to the host, by their addresses on the mesh's network.
 pub(super) fn left_to_host(state: &State, residents: &Residents<'_>, family: Family) -> BTreeSet<Ipv4Addr> {
     let near = near(state, residents, family).into_iter();
-    // With none elsewhere it is asked by those only whom rules from before a change lead there.
+    // With no remote tasks, the balancer only gets clients sent to it by rules from before a change.
     near.filter(|near| near.elsewhere > 0).flat_map(|near| near.tasks.into_keys()).collect()
 }
 
-/// Who is to appear as somebody else, to keep his task, for a time or always, or to get the one with least to do is for the
-/// balancer.
+/// Whether a service can use the fast path. Masquerading, client affinity, idle timeouts and least-connection balancing
+/// need the load balancer.
 fn may_be_near(service: &ServiceIntent, family: Family) -> bool {
     let is_everywhere = |at: IpAddr| at.is_unspecified() && Family::of(at) == family;
     let is_plain = |port: &PublishedPort| port.host_ip.is_none_or(is_everywhere) && !port.masquerade;
@@ -96,8 +97,8 @@ fn door(record: &SandboxRecord, port: &PublishedPort, family: Family) -> Option<
     Some((address, target))
 }
 
-/// The subnets of the tasks' own overlays. A client outside who has an address of these would be answered into the overlay: he is
-/// for the balancer, to which there is a way back whoever asks.
+/// The subnets of the tasks' own overlays. Replies to an external client with such an address would be routed into the
+/// overlay, so that client goes through the load balancer, whose return route works for any source.
 fn overlays(near: &Near<'_>, family: Family) -> BTreeSet<IpNet> {
     let legs = near.tasks.iter().flat_map(|(on_mesh, record)| {
         record.sandbox.endpoints.iter().filter(move |leg| leg.overlay && leg.address.addr() != *on_mesh)

@@ -1,15 +1,15 @@
-//! How the routing mesh ends in a task: published ports lead to its own, clients keep their addresses, and answers go back
-//! over the balancer that they were asked over.
+//! The task's side of the routing mesh: DNAT from published to target ports, preserving client addresses, and policy
+//! routing that sends replies back through the load balancer that the request came from.
 //!
 //! ```text
 //! client → node → balancer → [ingress leg] zone and mark by balancer → published port becomes the task's
 //! client ← node ← balancer ← [ingress leg] rule for the mark         ← answer
 //! ```
 //!
-//! The task's own routes know nothing of where a client came in, so the balancer's address, which its frames carry, becomes
-//! the mark of the connection, and there is a way back for each mark. Two nodes may bring in the same client by the same
-//! port: that makes two connections here, kept apart by their zones, of which the second gets another port. So those that the host
-//! leads here itself are tracked, too, although nothing of them is translated.
+//! The task's own routes do not know where a client entered. So the load balancer's address, which its frames carry,
+//! becomes the connection mark, and each mark has a return route. Two nodes may forward the same client address and
+//! port: that gives two connections, separated by conntrack zones, and the second gets another port. Connections that
+//! the host forwards here itself are therefore tracked too, although they are not translated.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -43,7 +43,7 @@ pub(super) fn leg<'a>(state: &State, record: &'a SandboxRecord) -> Option<&'a En
     state.node.as_ref()?.mesh_leg(record)
 }
 
-/// Ways back over every node's balancer, and what makes answers take them.
+/// Plans a return route through every node's load balancer, and the sysctls that make replies use them.
 pub(super) fn ways_back(state: &State, record: &SandboxRecord, space: &mut Space) {
     let (Some(leg), Some(node)) = (leg(state, record), &state.node) else { return };
     let subnet = node.ingress().and_then(|ingress| state.ipv6_subnet(ingress)).filter(|_| leg.ipv6.is_some());
@@ -65,7 +65,7 @@ pub(super) fn subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
     leg.ipv4().map(IpNet::from).into_iter().chain(leg.ipv6.as_ref().map(|ipv6| ipv6.address.into()))
 }
 
-/// Over its leg on the mesh's network a task is reached at published ports only, and reaches nobody.
+/// On the ingress network a task is reachable only at published ports and cannot open connections.
 pub(super) fn rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Ruleset) {
     let of = |leg: &Endpoint| leg.addresses().find(|address| Layer::from(Family::of(*address)) == ruleset.layer);
     let Some(subnet) = subnets(leg).find(|subnet| Layer::from(Family::of(subnet.addr())) == ruleset.layer) else {
@@ -93,8 +93,8 @@ pub(super) fn rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Rulese
     let zone = rule([incoming(), vec![ruleset::load_end_of_sender(0), E::SetZone { word: 0 }]]);
     let mark =
         rule([incoming(), vec![ruleset::load_sender(0), E::SetMark { word: 0 }, E::SetConnectionMark { word: 0 }]]);
-    // A socket's own mark will not do: one in TIME_WAIT answers the next client with its port, who may have come another way, and
-    // gets no further before he has that answer.
+    // The socket's mark is not enough: a socket in TIME_WAIT replies to the next client with the same port, which may
+    // have come through another node and is stuck until it gets that reply.
     let restore = vec![
         ruleset::restore_mark(),
         rule([outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { word: 0 }]]),

@@ -1,4 +1,4 @@
-//! From records to what the kernel should hold. Pure: no kernel, no files.
+//! Computes the desired kernel network state (the plan) from the stored records. Pure: no kernel or file access.
 //!
 //! Called by `net` with the whole state. Each function adds to a plan what belongs to one thing (a
 //! sandbox, the node), and to a scope where to look for what there is of it already.
@@ -62,13 +62,13 @@ fn namespace_basics(plan: &mut Plan, place: &Place) {
     space.sysctls.insert("net/ipv6/conf/default/disable_ipv6".to_owned(), "1".to_owned());
 }
 
-/// Who has one address of an overlay reaches all of its subnets over the same link.
+/// On-link routes to an overlay's other subnets: all are reached over the same link.
 fn ways_to_subnets(network: &OverlayIntent, own: Ipv4Addr, link: &str) -> impl Iterator<Item = Route> {
     let others = network.subnets().map(|(subnet, _)| subnet).filter(move |subnet| !subnet.contains(&own));
     others.map(move |subnet| Route { destination: subnet.into(), gateway: None, link: link.to_owned() })
 }
 
-/// Looks at one more link of a namespace that is not ours alone.
+/// Adds a link of a shared namespace to the scope.
 pub(crate) fn look_at(scope: &mut Scope, place: &Place, link: &str) {
     let fresh = || Reach::Links { names: BTreeSet::new(), firewall: false };
     if let Reach::Links { names, .. } = scope.entry(place.clone()).or_insert_with(fresh) {
@@ -76,7 +76,7 @@ pub(crate) fn look_at(scope: &mut Scope, place: &Place, link: &str) {
     }
 }
 
-/// Looks at our table of the host.
+/// Adds skep's table on the host to the scope.
 pub(crate) fn look_at_host_firewall(scope: &mut Scope) {
     let fresh = || Reach::Links { names: BTreeSet::new(), firewall: true };
     if let Reach::Links { firewall, .. } = scope.entry(Place::Host).or_insert_with(fresh) {

@@ -1,4 +1,4 @@
-//! What a node's overlays are: their namespaces, their load balancers, the routing mesh.
+//! Plans a node's overlay networks: their namespaces, their load balancers and the routing mesh.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +16,8 @@ use crate::model::{ipv6, names};
 use crate::plan::balance::{Balancing, Virtual, arrange_ipv6, load_balancer};
 use crate::state::{NodeRecord, State};
 
-/// Adds all overlays of the node, and the sandboxes in `present`: what others have taken from them comes back.
+/// Adds all overlays of the node and the sandboxes in `present`, so that anything other programs removed from them is
+/// restored.
 pub(crate) fn node(state: &State, present: &BTreeSet<SandboxId>, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
     plan.space(&Place::Host).sealing = Some(sealing(state.node.as_deref()));
     add_overlays(state, |_| true, plan, scope);
@@ -50,7 +51,7 @@ fn add_overlays(state: &State, is_meant: impl Fn(&NetworkId) -> bool, plan: &mut
     }
 }
 
-/// With whom the node exchanges sealed packets: nobody, without an encrypted overlay.
+/// The IPsec state for the node's peers; empty without an encrypted overlay.
 fn sealing(node: Option<&NodeRecord>) -> Sealing {
     let encrypts = |node: &&NodeRecord| node.intent.networks.iter().any(|network| network.encrypted);
     match node.filter(encrypts) {
@@ -62,7 +63,7 @@ fn sealing(node: Option<&NodeRecord>) -> Sealing {
     }
 }
 
-/// The overlay's own namespace: a bridge, the VXLAN link, and who is behind it.
+/// Plans the overlay's namespace: a bridge, the VXLAN link, and neighbour and FDB entries for remote endpoints.
 fn overlay(
     state: &State,
     node: &NodeRecord,
@@ -97,7 +98,7 @@ fn overlay(
     }
     let ipv6_subnet = state.ipv6_subnet(network);
     if ipv6_subnet.is_some() {
-        // It answers for others' neighbours, and has no address itself, not even one that it would give itself (1: none).
+        // The VXLAN link proxies neighbour discovery and has no address itself, not even a link-local one (1: none).
         for (setting, value) in [("disable_ipv6", "0"), ("addr_gen_mode", "1")] {
             space.sysctls.insert(format!("net/ipv6/conf/{}/{setting}", names::OVERLAY_VXLAN), value.to_owned());
         }
@@ -152,7 +153,7 @@ fn balancer(state: &State, residents: &Residents<'_>, network: &OverlayIntent, p
         ("net/ipv4/conf/all/send_redirects", "0"),
         ("net/ipv4/conf/default/send_redirects", "0"),
         ("net/ipv4/conf/all/arp_ignore", "1"),
-        // Other nodes try their checksums by what is refused here, and take silence for a fault.
+        // Other nodes test their checksums by the ICMP errors sent from here, and treat silence as a fault.
         ("net/ipv4/icmp_ratelimit", "0"),
         // A task refuses many a next client at a port that it has in TIME_WAIT: for a minute, and as long as its timer is late. No
         // longer than that, as each connection that has ended holds a port meanwhile.

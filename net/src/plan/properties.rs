@@ -1,4 +1,4 @@
-//! What holds of the plan of every valid intent.
+//! Property tests: invariants of the plan of every valid intent.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

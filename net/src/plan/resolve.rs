@@ -1,4 +1,4 @@
-//! From what a container asked for to what it gets: addresses, interface names, gateway, ports.
+//! Resolves a container's requested networking into concrete addresses, interface names, gateway and ports.
 //!
 //! Called by `connect` under the lock. Invariant: what the container had before, it keeps, so that
 //! doing it again changes nothing.
@@ -94,8 +94,8 @@ fn published_families(endpoints: &[Endpoint]) -> Vec<Family> {
     Family::ALL.into_iter().filter(|family| if *family == Family::Ipv4 { has_ipv4 } else { has_ipv6 }).collect()
 }
 
-/// All addresses of IPv4, where only that family leads out. An internal network lets in nobody whom rules lead there over IPv6:
-/// without those, he is passed on ([`crate::Doors`]).
+/// Returns 0.0.0.0 if only IPv4 has a default route. An internal network admits no clients that are DNATed to it over
+/// IPv6; without such rules they are proxied instead ([`crate::Doors`]).
 fn ipv4_alone(endpoints: &[Endpoint]) -> Option<IpAddr> {
     let over_ipv4 = endpoints.iter().any(|leg| leg.is_bridged() && leg.default_route);
     let over_ipv6 = endpoints.iter().filter_map(|leg| leg.ipv6.as_ref()).any(|leg| leg.default_route);
@@ -245,7 +245,7 @@ fn overlay_address(network: &OverlayIntent, intent: &EndpointIntent) -> Result<(
         return Ok((subnet, gateway, address));
     }
     let subnets: Vec<String> = network.subnets().map(|(subnet, _)| subnet.to_string()).collect();
-    let reason = format!("it is not one of {}", subnets.join(", "));
+    let reason = format!("it is not a host address in {}", subnets.join(", "));
     Err(Error::AddressUnavailable { address: address.into(), network: network.name.clone(), reason })
 }
 
@@ -261,7 +261,7 @@ fn local_address(
     };
     if network.ipv6_only {
         let none = (Ipv4Net::default(), Ipv4Addr::UNSPECIFIED);
-        return intent.address.map_or(Ok(none), |address| unavailable(address, "the network was made without IPv4"));
+        return intent.address.map_or(Ok(none), |address| unavailable(address, "the network was created without IPv4"));
     }
     let Some(subnet) = network.subnet else {
         let reason = "containers of this network have no namespace of their own".to_owned();
@@ -272,7 +272,7 @@ fn local_address(
     let had = before.map(|leg| leg.address.addr()).filter(|address| !used.contains(address));
     match intent.address.or(had) {
         Some(address) if !ipam::is_host_address(&subnet, address) => {
-            unavailable(address, &format!("it is not one of {subnet}"))
+            unavailable(address, &format!("it is not a host address in {subnet}"))
         }
         Some(address) if used.contains(&address) => unavailable(address, "it is in use already"),
         Some(address) => Ok((subnet, address)),
@@ -295,7 +295,7 @@ fn ipv6_leg(
     };
     let (pool, subnet) = match (&network.ipv6, intent.ipv6_address) {
         (Some(pool), _) => (pool, pool.subnet.unwrap_or_default()),
-        (None, Some(address)) => return unavailable(address, "the network was made without --ipv6".to_owned()),
+        (None, Some(address)) => return unavailable(address, "the network was created without --ipv6".to_owned()),
         (None, None) => return Ok(None),
     };
     let mut used = state.used_ipv6_addresses(network);
@@ -303,7 +303,7 @@ fn ipv6_leg(
     let had = before.and_then(|leg| leg.ipv6.as_ref()).map(|leg| leg.address.addr());
     let address = match intent.ipv6_address.or(had.filter(|address| !used.contains(address))) {
         Some(address) if !ipv6::is_host_address(&subnet, address) => {
-            return unavailable(address, format!("it is not one of {subnet}"));
+            return unavailable(address, format!("it is not a host address in {subnet}"));
         }
         Some(address) if used.contains(&address) => return unavailable(address, "it is in use already".to_owned()),
         Some(address) => address,

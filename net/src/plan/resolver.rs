@@ -1,4 +1,5 @@
-//! How 127.0.0.11:53 leads to the ports at which a container's names are answered. Port 53 itself is left to its own programs.
+//! Redirects 127.0.0.11:53 to the ports of the container's embedded DNS server. Port 53 itself stays free for the
+//! container's processes.
 
 use skep_common::PortProtocol;
 

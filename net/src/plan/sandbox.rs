@@ -1,4 +1,4 @@
-//! What a container's network is: its namespace, its legs, the bridges they end at.
+//! Plans a container's network: its namespace, its endpoints and the bridges they attach to.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
@@ -51,8 +51,8 @@ pub(crate) fn sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, sc
     Ok(())
 }
 
-/// Has a new sandbox forward where the host is to, unless it is told otherwise. Under docker it inherits that; here the first
-/// ones are made before the host forwards.
+/// Enables forwarding in a new sandbox if the host is to forward, unless its sysctls say otherwise. Under Docker it
+/// inherits that; here the first sandboxes are created before the host forwards.
 pub(crate) fn inherit_forwarding(record: &SandboxRecord, plan: &mut Plan) {
     let host_forwards = plan.places.get(&Place::Host).is_some_and(|host| host.sysctls.contains_key(FORWARDING));
     let own = &mut plan.space(&Place::Named(names::sandbox_namespace(&record.intent.id))).sysctls;
@@ -75,7 +75,7 @@ fn link_local(asked: &EndpointIntent, leg: &Endpoint) -> Vec<(String, IpNet)> {
     asked.link_local.iter().filter_map(with_length).map(|address| (leg.interface.clone(), address)).collect()
 }
 
-/// What is asked of single legs and follows from nothing else.
+/// Adds the per-endpoint link-local addresses and sysctls.
 fn particulars(record: &SandboxRecord, space: &mut Space) {
     for (asked, leg) in legs(record) {
         if asked.link_local.iter().any(IpAddr::is_ipv6) {
@@ -87,7 +87,7 @@ fn particulars(record: &SandboxRecord, space: &mut Space) {
     }
 }
 
-/// Looks at what a record says there is: its namespace, and the outer ends of its legs.
+/// Adds a record's namespace and the outer ends of its veths to the scope.
 pub(crate) fn look_into(state: &State, record: &SandboxRecord, scope: &mut Scope) {
     let place = Place::Named(names::sandbox_namespace(&record.intent.id));
     let fresh = || Reach::Sandbox { names: BTreeSet::from(["lo".to_owned()]), addresses: BTreeSet::new() };
@@ -169,8 +169,9 @@ fn leg(
     Ok(())
 }
 
-/// Whether a leg tells its neighbours of its addresses: who had one before may have had another MAC address, to which they would
-/// send for half a minute. On overlays they are told by the managers, and on the gateway bridge that of IPv4 says which it is.
+/// Whether an endpoint announces its addresses (gratuitous ARP, unsolicited NA). A previous holder may have had another
+/// MAC address, which neighbours would keep using for half a minute. On overlays the managers distribute the mapping,
+/// and on the gateway bridge the MAC address follows from the IPv4 address.
 pub(crate) fn is_announced(state: &State, leg: &Endpoint) -> bool {
     let is_on_gateway_bridge = || state.gateway_bridge().is_some_and(|bridge| bridge.id == leg.network);
     !leg.overlay && (leg.ipv6.is_some() || !is_on_gateway_bridge())
@@ -194,7 +195,8 @@ fn ipv6_leg(endpoint: &Endpoint, ipv6: &Ipv6Leg, space: &mut Space) {
     }
 }
 
-/// Its neighbours are other containers: none of them is to say where it sends its packets.
+/// Enables IPv6 on a link but ignores router advertisements: its neighbours are other containers, which must not
+/// control its routes.
 fn switch_ipv6_on(link: &str, space: &mut Space) {
     for setting in ["disable_ipv6", "accept_ra"] {
         space.sysctls.entry(format!("net/ipv6/conf/{link}/{setting}")).or_insert_with(|| "0".to_owned());
@@ -240,7 +242,7 @@ pub(crate) fn bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan
     look_at(scope, &Place::Host, &name);
     let host = plan.space(&Place::Host);
     if host.links.contains_key(&name) {
-        // For somebody else on it.
+        // Already planned for another endpoint.
         return;
     }
     let Some(mac) = network.bridge_mac() else { return };

@@ -1,4 +1,4 @@
-//! Plans of small, whole states.
+//! Tests of the plans of small, complete states.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

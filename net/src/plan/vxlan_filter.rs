@@ -1,6 +1,6 @@
-//! Frames of overlays are taken from the swarm's nodes only: a stranger who sends them could speak to containers.
+//! Accepts VXLAN packets only from the swarm's nodes: any other sender could inject traffic into containers.
 //!
-//! What claims to be from a node is; only encryption says whether it is true.
+//! The source address is trusted; only encryption can authenticate it.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -20,7 +20,7 @@ const OVERLAYS: &str = "overlays";
 /// Addresses of the nodes that are on them.
 const NODES: &str = "nodes";
 
-/// Adds to the host's table what keeps strangers out, this machine's own containers among them.
+/// Adds rules to the host's table that drop VXLAN packets from unknown peers, including this host's own containers.
 pub(super) fn keep_out(node: &NodeRecord, ruleset: &mut Ruleset) {
     let intent = &node.intent;
     if intent.networks.is_empty() {

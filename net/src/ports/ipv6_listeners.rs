@@ -1,8 +1,8 @@
-//! Clients that come over IPv6 for a container that has only IPv4: no rule leads from the one to the other, so somebody has to
-//! pass them on.
+//! IPv6 listeners for the published ports of an IPv4-only container. NAT cannot translate between the families, so a
+//! userland proxy forwards these clients.
 //!
-//! Held by the container's shim, which starts who does so ([`crate::lead_to_ports`]) for the first of them: without such clients,
-//! there are only sockets. The same serves `::1` where rules do not lead from there to a container (br_netfilter).
+//! Held by the container's shim, which starts the proxy ([`crate::lead_to_ports`]) for the first client; until then
+//! only the sockets exist. They also serve `::1` where rules cannot forward from there to a container (br_netfilter).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +21,7 @@ pub(crate) const BACKLOG: i32 = 1024;
 /// Of one container, so that ranges do not use up the descriptors.
 const DOORS_MAX: usize = 256;
 
-/// Sockets at which clients of a container come in over IPv6.
+/// The IPv6 listening sockets of a container's published ports.
 #[derive(Debug)]
 pub struct Doors {
     sockets: Vec<Socket>,
@@ -39,7 +39,7 @@ impl Doors {
             .take(DOORS_MAX)
             .filter_map(|(port, protocol)| {
                 listen(port, protocol)
-                    .inspect_err(|error| tracing::debug!(port, %protocol, %error, "not reached over IPv6"))
+                    .inspect_err(|error| tracing::debug!(port, %protocol, %error, "cannot listen on IPv6"))
                     .ok()?
             })
             .collect();
@@ -47,7 +47,7 @@ impl Doors {
         epoll.map(|epoll| Self { sockets, epoll })
     }
 
-    /// What has to be handed to who passes the clients on.
+    /// The sockets to hand to the proxy.
     pub fn sockets(&self) -> Vec<BorrowedFd<'_>> {
         self.sockets.iter().map(AsFd::as_fd).collect()
     }
@@ -61,7 +61,8 @@ impl AsFd for Doors {
 }
 
 impl Drop for Doors {
-    /// Whoever has copies of the sockets may live a little longer: the container's next life is to have its ports all the same.
+    /// The proxy has copies of the sockets and may live a little longer, but the container's next run must be able to
+    /// bind its ports.
     fn drop(&mut self) {
         self.sockets.iter().for_each(|socket| _ = socket.shutdown(Shutdown::Both));
     }

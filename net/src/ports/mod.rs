@@ -1,4 +1,4 @@
-//! Host ports: who has which, which is free.
+//! Allocates host ports for published container ports and detects conflicts.
 //!
 //! Used by `connect`. Invariant: of two containers at most one has a host port on an address; what
 //! another program listens on is refused, since its connections would be taken away from it.
@@ -23,15 +23,15 @@ use crate::state::State;
 /// Ports that are given out when none is asked for: the kernel's own ephemeral range.
 const EPHEMERAL: std::ops::RangeInclusive<u16> = 32768..=60999;
 
-/// Those ports, beginning at another one for each container: it finds its own again at its next start, and nobody gets the one
-/// that somebody else has just left.
+/// The ephemeral ports, from an offset that depends on the container: it gets the same port at its next start, and does
+/// not get one that another container has just released.
 fn in_turn(id: &SandboxId) -> impl Iterator<Item = u16> + use<> {
     let count = EPHEMERAL.len();
     let first = usize::try_from(names::digest(&[id.as_str()])).unwrap_or_default() % count;
     EPHEMERAL.cycle().skip(first).take(count)
 }
 
-/// What `take` gives for the first port that nobody has.
+/// The result of `take` for the first free port.
 fn first_free<T>(
     mut ports: impl Iterator<Item = u16>,
     protocol: PortProtocol,
@@ -98,8 +98,8 @@ fn hosts(intent: &SandboxIntent, mapping: &PortMapping, families: &[Family]) -> 
         Some(address) if !families.contains(&Family::of(address)) => Err(Error::InvalidIntent {
             subject: format!("container {}", intent.name),
             reason: format!(
-                "port {port} cannot be published on {address}: the container has no IPv{family} address; put it on a network \
-                 made with --ipv{family}",
+                "port {port} cannot be published on {address}: the container has no IPv{family} address; connect it \
+                 to a network created with --ipv{family}",
                 port = mapping.container_port,
                 family = if address.is_ipv6() { 6 } else { 4 },
             ),
@@ -141,7 +141,7 @@ fn asked_for(
     Ok(wanted)
 }
 
-/// Why nobody can listen at a port.
+/// Converts a failure to bind a port into an error.
 pub(crate) fn refused(wanted: &BoundPort, source: io::Error) -> Error {
     let BoundPort { host_ip, host_port: port, protocol, .. } = *wanted;
     match source.kind() {
@@ -151,8 +151,8 @@ pub(crate) fn refused(wanted: &BoundPort, source: io::Error) -> Error {
     }
 }
 
-/// Chooses the host ports of an ordinary user's container, and looks whether they are free: on the machine, where somebody
-/// listens at them for the container, and not in the user's own network. What the container had before it keeps.
+/// Chooses the host ports of a rootless container and checks that they are free on the real host, where a proxy listens
+/// for the container, and not in the user's network namespace. The container keeps the ports it had.
 pub(crate) fn choose_on_machine(state: &State, intent: &mut SandboxIntent) -> Result<()> {
     let previous = state.sandboxes.get(&intent.id).map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
     let mut chosen = Vec::new();
@@ -188,7 +188,7 @@ pub(crate) fn choose_on_machine(state: &State, intent: &mut SandboxIntent) -> Re
     Ok(())
 }
 
-/// Whether nobody has a port of the machine.
+/// Checks that a port is free on the real host.
 fn check_on_machine(state: &State, id: &SandboxId, wanted: &BoundPort) -> Result<()> {
     if let Some(owner) = owner(state, id, wanted) {
         return Err(Error::PortAllocated { host_ip: wanted.host_ip, port: wanted.host_port, owner });
@@ -202,7 +202,7 @@ fn collides(a: &BoundPort, b: &BoundPort) -> bool {
     same_address && a.host_port == b.host_port && a.protocol == b.protocol
 }
 
-/// Who of ours has the port: another container, or the routing mesh.
+/// The container or routing mesh service that holds the port.
 fn owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
     let others = state.records().filter(|record| record.intent.id != *id);
     for record in others {

@@ -1,5 +1,5 @@
-//! Published ports, taken on the host: packets are translated before they reach a socket, so that another program could
-//! listen there and never hear anything.
+//! Reserves published ports on the host by binding them. Packets are DNATed before they reach a socket, so another
+//! program could otherwise listen there and never receive anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,14 +13,15 @@ use crate::kernel::descriptors::have_descriptors;
 /// A port of this machine; 0.0.0.0 and :: are at all of its addresses of that family.
 pub type HostPort = (IpAddr, u16, PortProtocol);
 
-/// For so many, every process has descriptors.
+/// Up to this many ports fit into any process's descriptor limit.
 const FEW: usize = 256;
 
 /// Ports that no other program can take while this is there.
 #[derive(Debug, Default)]
 pub struct HeldPorts {
     held: BTreeMap<HostPort, Socket>,
-    /// Those for which no descriptor is left, and that were free when they were published. They are looked at once: there may be thousands.
+    /// Ports that were free when published but for which no descriptor is left. They are checked only once, as there
+    /// may be thousands.
     seen: BTreeSet<HostPort>,
 }
 
@@ -44,8 +45,8 @@ impl HeldPorts {
         self.held.keys().any(|(_, held, of)| (*held, *of) == (port, protocol))
     }
 
-    /// Takes those that it has not yet, as far as they are free. Returns those that another program has.
-    /// Half of the descriptors that the process can have are left for all else.
+    /// Reserves the `wanted` ports that are free and not yet reserved. Returns those that another program has. Half of
+    /// the process's descriptor limit is left for other uses.
     pub fn take(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
         let is_few = self.held.len() + wanted.len() <= FEW;
         self.take_up_to(if is_few { FEW } else { have_descriptors() / 2 }, wanted)
@@ -63,22 +64,22 @@ impl HeldPorts {
                 Ok(_) if is_full => _ = self.seen.insert(*port),
                 Ok(socket) => self.held.extend(socket.map(|socket| (*port, socket))),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => taken.push(*port),
-                Err(error) => tracing::debug!(port = port.1, %error, "a published port is not held"),
+                Err(error) => tracing::debug!(port = port.1, %error, "cannot reserve published port"),
             }
         }
         taken
     }
 }
 
-/// A socket that is bound and does nothing; `None` where nobody could listen. `past_connections` that have ended but for
-/// their last packets (`SO_REUSEADDR`, socket(7)).
+/// Binds a socket without listening; `None` where no program could listen. `past_connections` allows binding despite
+/// connections in TIME_WAIT (`SO_REUSEADDR`, socket(7)).
 pub(crate) fn bind((address, port, protocol): HostPort, past_connections: bool) -> io::Result<Option<Socket>> {
     let kind = match protocol {
         PortProtocol::Tcp => Type::STREAM,
         PortProtocol::Udp => Type::DGRAM,
         PortProtocol::Sctp if sockets::has_sctp() => Type::STREAM,
-        // The kernel translates its packets all the same. A socket would load its module, which ends the associations of programs
-        // that speak it by themselves.
+        // The kernel still translates SCTP packets. A socket would load the SCTP module, which breaks the associations
+        // of userspace SCTP stacks.
         PortProtocol::Sctp => return Ok(None),
     };
     let address = SocketAddr::new(address, port);

@@ -1,9 +1,9 @@
-//! Published ports that no rules lead to the container: who comes to them on the machine is passed on by a process ([`lead`]).
+//! Userland proxy ([`lead`]) for published ports that DNAT rules cannot forward to the container.
 //!
-//! Where the user is root, rules translate addresses, but for clients that come over IPv6 to a container without it
-//! ([`crate::Doors`]). The machine's own network takes no rules of an ordinary user's; so a process for each container listens
-//! there, and asks the container from within the user's network. To that one, all clients have the address of its network's
-//! gateway.
+//! With root, rules translate addresses, except for IPv6 clients of a container without IPv6 ([`crate::Doors`]). A
+//! rootless user cannot add rules to the host's network, so one process per container listens there and connects to the
+//! container from within the user's network namespace. The container sees all such clients as its network's gateway
+//! address.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -30,16 +30,16 @@ use crate::ports;
 use crate::ports::{ipv6_listeners, reservation};
 use crate::state::SandboxRecord;
 
-/// How long a client of a port of UDP is remembered that gets no answer.
+/// How long a UDP client is tracked without a reply.
 const SILENCE: Duration = Duration::from_secs(90);
-/// How long datagrams go to where the container was: a file is read to find it, which is too much for each of them.
+/// How long the container's address is cached: looking it up reads a file, which is too slow for every datagram.
 const TRUST: Duration = Duration::from_secs(1);
-/// What is waited for where the kernel has no more descriptors.
+/// The delay before accepting again when descriptors are exhausted.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The longest datagram.
 const DATAGRAM_MAX: usize = 1 << 16;
 
-/// Whose ports they are, and where that one is.
+/// The container and port to forward to.
 #[derive(Debug, Clone)]
 struct Target {
     net: Arc<Net>,
@@ -60,8 +60,9 @@ impl Target {
     }
 }
 
-/// Listens at a container's published ports, or only at those that are `given`, tells `starter` by a line, and passes clients on
-/// until `starter` is gone. The line is empty, or says what is wrong. The caller has one thread.
+/// Runs the proxy: listens on a container's published ports, or only on the `given` sockets, writes one line to
+/// `starter`, and forwards clients until `starter` closes. The line is empty on success, otherwise an error message.
+/// The caller must be single-threaded.
 ///
 /// # Errors
 /// The user's network cannot be entered.
@@ -71,7 +72,7 @@ pub fn lead(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStrea
     let doors = match opened {
         Ok(doors) => doors,
         Err(error) => {
-            // Nobody who is gone has to know.
+            // A parent that has exited does not need the message.
             writeln!(starter, "{}", chain_of(&error)).ok();
             return Ok(());
         }
@@ -93,14 +94,14 @@ pub fn lead(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStrea
             };
         }
         writeln!(starter).ok();
-        // It says nothing more: the read ends when it does.
+        // The parent writes nothing: the read returns when it exits.
         tokio::task::spawn_blocking(move || starter.read(&mut [0])).await.ok();
     });
     runtime.shutdown_background();
     Ok(())
 }
 
-/// A published port on the machine.
+/// The host socket of a published port.
 enum Door {
     Stream(TcpListener),
     Datagram(UdpSocket),
@@ -132,7 +133,7 @@ fn open(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, Door)>> {
         }
         opened.push((port.clone(), Door::new(socket, port.protocol)));
     }
-    // Over IPv6 as well, where the machine has it, and nobody else the port.
+    // Also listen on IPv6, if the host has it and the port is free.
     let asked = net.record(id)?.intent.ports;
     for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_for_ipv4_alone(&asked))
     {
@@ -142,7 +143,7 @@ fn open(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, Door)>> {
     Ok(opened)
 }
 
-/// What somebody listens at already, each with the container's port that it is for.
+/// Matches inherited listening sockets to the container's published ports.
 fn take(net: &Net, id: &SandboxId, given: Vec<OwnedFd>) -> Result<Vec<(BoundPort, Door)>> {
     let (published, mut taken) = (published(net, id)?, Vec::new());
     for socket in given.into_iter().map(Socket::from) {
@@ -176,7 +177,7 @@ async fn pass_stream(mut client: TcpStream, target: Target) -> io::Result<()> {
     tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
 }
 
-/// Each client has a socket of its own towards the container, by which the answers are known to be his.
+/// Each client gets its own socket to the container, which identifies the replies for that client.
 async fn pass_datagrams(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
     let socket = Arc::new(Datagrams::from_std(socket)?);
     let mut ways: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
@@ -186,13 +187,13 @@ async fn pass_datagrams(socket: UdpSocket, find: impl Fn() -> io::Result<SocketA
     loop {
         tokio::select! {
             received = socket.recv_from(&mut buffer) => {
-                // What the kernel says here is about a datagram that was sent before.
+                // An error here concerns a datagram sent earlier.
                 let Ok((length, client)) = received else { continue };
                 let mut found = None;
                 if !ways.contains_key(&client) || looked.elapsed() >= TRUST {
                     (found, looked) = (find().ok(), Instant::now());
                 }
-                // Closed ports, which have no address, keep who is there.
+                // Draining ports have no address, and keep their existing clients.
                 if found.is_some() && found != place {
                     place = found;
                     ways.clear();
@@ -222,7 +223,7 @@ async fn way_to(address: SocketAddr) -> io::Result<Arc<Datagrams>> {
     Ok(Arc::new(way))
 }
 
-/// Returns the client when there is nothing more for him.
+/// Relays replies to a client until they time out, then returns its address.
 async fn pass_answers(way: Arc<Datagrams>, socket: Arc<Datagrams>, client: SocketAddr) -> SocketAddr {
     let mut buffer = vec![0; DATAGRAM_MAX];
     while let Ok(Ok(length)) = tokio::time::timeout(SILENCE, way.recv(&mut buffer)).await {

@@ -1,8 +1,7 @@
-//! Carries operations out, in order, against a kernel behind a trait.
+//! Executes network operations in order against a `Kernel` implementation.
 //!
-//! Used by `net`. On the way up the first failure ends it, so that nothing is built on what is not
-//! there; what consists of parts goes on with the other parts. On the way down every operation is tried, so that as
-//! little as possible is left.
+//! Used by `net`. Setup stops at the first failure, so that nothing is built on a missing object; independent parts
+//! continue separately. Teardown tries every operation, so that as little as possible is left.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +23,7 @@ pub(crate) fn up(kernel: &mut dyn Kernel, ops: &[Op]) -> Result<()> {
     Ok(())
 }
 
-/// Carries out all operations but those of a part behind one of its own that failed. Returns the failed parts.
+/// Executes all operations, skipping the rest of a part once one of its operations fails. Returns the failed parts.
 pub(crate) fn up_in_parts<P: Ord>(
     kernel: &mut dyn Kernel,
     ops: &[Op],

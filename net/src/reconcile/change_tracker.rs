@@ -1,7 +1,9 @@
-//! Which containers' namespaces need no look: they were as planned at the last one, the same is planned still, and the kernel has
-//! announced no change there since. A look at one takes a millisecond, and a node may have a thousand.
+//! Change tracker that lets a scan skip containers' namespaces: those that matched the plan in the last scan, whose
+//! plan is unchanged, and for which the kernel has sent no notification since. Scanning one takes a millisecond, and a
+//! node may have a thousand.
 //!
-//! Invariant: who is spared was seen whole **after** the last notice about him was taken, and had his number before that.
+//! Invariant: a skipped namespace was seen intact **after** its last notification was consumed, and had its NSID before
+//! that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,29 +21,30 @@ use crate::plan;
 use crate::reconcile::failure_domains::is_sandbox;
 use crate::reconcile::failure_domains::{Part, Parts};
 
-/// All are looked at so often none the less: some settings, `fwmark_reflect` for one, change unannounced.
+/// All namespaces are still scanned at this interval: some settings, such as `fwmark_reflect`, change without
+/// notification.
 const TRUST: Duration = Duration::from_secs(600);
 
-/// Containers' namespaces with their numbers, and what is planned for each.
+/// Containers' namespaces with their NSIDs and plans.
 type Shares = BTreeMap<Place, (i32, Plan)>;
 
-/// What is known between looks. The default spares nobody.
+/// The state kept between scans. The default skips nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Vigil {
     /// With the moment at which listening began.
     notices: Option<(Notices, Instant)>,
-    /// Those that were as planned at the last look.
+    /// The namespaces that matched the plan in the last scan.
     whole: Shares,
     /// So was the host's own namespace.
     is_host_whole: bool,
 }
 
-/// One look.
+/// One scan.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     shares: Shares,
     spared: BTreeSet<Place>,
-    /// So are the ends of their legs in the host's namespace.
+    /// Whether their veth ends in the host's namespace are skipped too.
     with_ports: bool,
 }
 
@@ -49,19 +52,20 @@ impl Vigil {
     /// Listens in the namespace of the calling thread, if that can be done.
     pub(crate) fn listen(&mut self) -> &mut Self {
         if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > TRUST) {
-            let opened = Notices::open().inspect_err(|failure| tracing::debug!(%failure, "no changes are announced"));
+            let opened = Notices::open()
+                .inspect_err(|failure| tracing::debug!(%failure, "cannot subscribe to netlink notifications"));
             *self = Self { notices: opened.ok().map(|notices| (notices, Instant::now())), ..Self::default() };
         }
         self
     }
 
-    /// Begins a look at what is `desired`. Unless it [ends](Self::end), nobody is spared the next.
+    /// Starts a scan for `desired`. Unless it [ends](Self::end), the next scan skips nothing.
     pub(crate) fn begin(&mut self, paths: &NetPaths, desired: &Plan) -> Round {
         let whole = std::mem::take(&mut self.whole);
         let Some((notices, _)) = &self.notices else { return Round::default() };
         let shares = shares(paths, desired).unwrap_or_default();
         let Ok(stirred) = notices.take() else {
-            // This look has to count: where so much happens, another follows under the lock.
+            // This scan must still count: under this much churn, another follows under the lock.
             self.notices = None;
             self.listen();
             return Round { shares, ..Round::default() };
@@ -74,7 +78,7 @@ impl Vigil {
         Round { with_ports: self.is_host_whole && stirred.routing.is_subset(&numbers), shares, spared }
     }
 
-    /// The look has found that it takes `ops`.
+    /// Records the result of a scan, which found `ops` to be necessary.
     pub(crate) fn end(&mut self, round: Round, desired: &Plan, ops: &[Op]) {
         (self.whole, self.is_host_whole) = (round.shares, true);
         let parts = Parts::new(None, desired);
@@ -89,7 +93,7 @@ impl Vigil {
 }
 
 impl Round {
-    /// What is left to be looked for; the `scope` is narrowed to that.
+    /// The part of the plan that still has to be observed; `scope` is narrowed to it.
     pub(crate) fn rest(&self, desired: &Plan, scope: &mut Scope) -> Plan {
         scope.retain(|place, _| !self.spared.contains(place));
         let rest = desired.places.iter().filter(|(place, _)| !self.spared.contains(place));
@@ -108,7 +112,8 @@ impl Round {
         rest
     }
 
-    /// Of pairs whose inner end was spared the outer one is as `desired`, if it is there: neither is replaced without the other.
+    /// If a veth pair's inner end was skipped, takes its existing outer end to be as `desired`: neither is replaced
+    /// without the other.
     pub(crate) fn pair_up(&self, observed: &mut Plan, desired: &Plan) {
         for (place, space) in &mut observed.places {
             for (name, link) in &mut space.links {
@@ -124,12 +129,12 @@ impl Round {
     }
 }
 
-/// Of those that have a number. The others get one, and are among them the next time.
+/// The plans of the namespaces that have an NSID. The others are assigned one and included next time.
 fn shares(paths: &NetPaths, desired: &Plan) -> io::Result<Shares> {
     let (socket, mut shares) = (NetlinkSocket::open(Protocol::Route)?, Shares::new());
     for (place, space) in desired.places.iter().filter(|(place, _)| is_sandbox(place)) {
         let Place::Named(name) = place else { continue };
-        // It may be going.
+        // It may be being removed.
         let Ok(namespace) = File::open(paths.namespace(name)) else { continue };
         let Ok(Some(number)) = monitor::number(&socket, namespace.as_fd()) else {
             monitor::give_number(&socket, namespace.as_fd()).ok();

@@ -1,6 +1,7 @@
-//! What is wrong with this machine's network: the kernel beside the plan, the ways to the other nodes, and the machine itself.
+//! Network diagnostics: compares the kernel with the plan, probes connectivity to other nodes, and checks the host's
+//! settings.
 //!
-//! Called by `cli` and, for somebody at a manager, by the agent. Without being asked to repair, it changes nothing.
+//! Called by `cli`, and by the agent on behalf of a manager. It changes nothing unless asked to repair.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -25,13 +26,13 @@ use crate::reconcile::linux::Linux;
 use crate::reconcile::neighbours::too_small;
 use crate::state::NodeRecord;
 
-/// The share of the table of connections, in percent, from which on it is told of.
+/// The conntrack table usage, in percent, from which it is reported.
 const CONNECTIONS_FULL: u64 = 80;
-/// Fewer open files than these are told of: networks take a few each, and published ports and their clients one.
+/// A lower open file limit is reported: each network takes a few descriptors, each published port and client one.
 const DESCRIPTORS_MIN: usize = 16_384;
 
 impl Net {
-    /// Everything that is wrong, in words. With `repair`, what in the kernel is not as it should be is put right.
+    /// Returns all problems found. With `repair`, also corrects the kernel state.
     ///
     /// # Errors
     /// The state or the kernel cannot be read.
@@ -70,7 +71,7 @@ impl Net {
     fn compare(&self, repair: bool) -> Result<Vec<Finding>> {
         let _lock = self.paths.hold()?;
         if repair {
-            // It is tried again.
+            // Retry the features that the kernel rejected earlier.
             remove_replaced(&self.paths.unguarded())?;
             remove_replaced(&self.paths.untimed())?;
         }
@@ -83,14 +84,14 @@ impl Net {
         }
         let is_repaired = repair && report.failures.is_empty();
         let remedy = match (repair, state.node.is_some()) {
-            (false, true) => "nothing, if it is gone in ten seconds; `--repair` puts it right at once",
-            (false, false) => "`--repair` puts it right, and so does the next container that is started",
+            (false, true) => "nothing, if it is gone in ten seconds; `--repair` fixes it immediately",
+            (false, false) => "`--repair` fixes it, and so does starting the next container",
             (true, _) => "see what could not be repaired",
         };
         let failures = report.failures.iter().map(|failure| {
             Finding::new(
                 format!("it could not be repaired: {}", chain_of(&failure.error)),
-                "remove what stands in its way",
+                "remove the cause of that error",
             )
         });
         let differences = ops.iter().map(|op| Finding {
@@ -102,7 +103,7 @@ impl Net {
         Ok(differences.chain(failures).collect())
     }
 
-    /// Where clients of this node do not come in over IPv6 at published ports of services, though the mesh has it.
+    /// Reports if local IPv6 clients cannot reach services' published ports, although the routing mesh has IPv6.
     fn mesh_over_ipv6(&self, record: &NodeRecord) -> Result<Option<Finding>> {
         if record.intent.services.iter().all(|service| service.ports.is_empty()) {
             return Ok(None);
@@ -117,7 +118,7 @@ impl Net {
         }))
     }
 
-    /// Nodes that do not answer through the tunnels, or not to packets as large as they may be.
+    /// Reports nodes that do not respond through the tunnels, or not to MTU-sized packets.
     fn unreachable(&self, record: &NodeRecord) -> Vec<Finding> {
         let mut ways: BTreeMap<Place, (u32, BTreeMap<Ipv4Addr, Ipv4Addr>)> = BTreeMap::new();
         let mut known = Vec::new();
@@ -148,7 +149,7 @@ impl Net {
                     }
                 }
                 Err(reason) => findings.push(Finding::new(
-                    format!("the ways to {} other nodes cannot be tried from {place}: {reason}", balancers.len()),
+                    format!("cannot probe {} other nodes from {place}: {reason}", balancers.len()),
                     "`--repair`, if the namespace is missing",
                 )),
             }
@@ -157,16 +158,17 @@ impl Net {
         findings
     }
 
-    /// Some virtual network cards make wrong checksums for what is in a tunnel: pings come through, and nothing else does.
+    /// Some virtual NICs compute wrong checksums for encapsulated packets: pings pass, and nothing else does.
     fn spoilt_checksums(&self, record: &NodeRecord, repair: bool) -> Result<Option<Finding>> {
-        // Where it cannot be tried, that is told already.
+        // A failure to probe has already been reported.
         let are_spoilt = || matches!(self.are_checksums_spoilt(record), Ok(Some(true)));
         if !are_spoilt() {
             return Ok(None);
         }
         let mut finding = Finding::new(
-            "TCP and UDP from here reach no other node through the tunnels, pings do: their checksums are spoilt on the way out",
-            "`--repair` has the kernel make them for overlays, in place of the network card",
+            "TCP and UDP from here reach no other node through the tunnels, but pings do: their checksums are \
+             corrupted on transmit",
+            "`--repair` disables checksum offload for overlays",
         );
         if repair {
             self.make_checksums(record)?;
@@ -186,7 +188,7 @@ impl Net {
         Linux::new(&self.paths).inside(&place, || are_datagrams_spoilt(&neighbours))?.map_err(failed)
     }
 
-    /// Has the kernel make the checksums of what is in the tunnels, those that come later among them.
+    /// Disables checksum offload for current and future tunnels.
     fn make_checksums(&self, record: &NodeRecord) -> Result<()> {
         let (state, linux) = (self.state()?, Linux::new(&self.paths));
         let marker = self.paths.checksums();
@@ -194,14 +196,14 @@ impl Net {
         for network in &record.intent.networks {
             let made = linux.make_checksums(&state.overlay_place(&network.id), names::OVERLAY_VXLAN);
             if let Err(failure) = made {
-                tracing::warn!(%failure, network.name = network.name, "its checksums are still left to the network card");
+                tracing::warn!(%failure, network.name = network.name, "cannot disable checksum offload");
             }
         }
         Ok(())
     }
 
-    /// Tries whether datagrams reach some other nodes through the tunnels; where only pings do, the kernel makes the checksums from
-    /// then on. Returns whether any of those nodes has answered.
+    /// Probes whether datagrams reach some other nodes through the tunnels, and disables checksum offload if only pings
+    /// do. Returns whether any of those nodes responded.
     ///
     /// # Errors
     /// It cannot be tried.
@@ -209,16 +211,15 @@ impl Net {
         let Some(record) = self.node()? else { return Ok(false) };
         let are_spoilt = self.are_checksums_spoilt(&record)?;
         if are_spoilt == Some(true) {
-            tracing::warn!(
-                "this machine's network card spoils checksums in tunnels: the kernel makes them from now on"
-            );
+            tracing::warn!("this machine's network card corrupts checksums in tunnels: disabling checksum offload");
             self.make_checksums(&record)?;
         }
         Ok(are_spoilt.is_some())
     }
 }
 
-/// So many others are asked whether datagrams reach them: should all nodes ask at once, nobody gets more than he answers.
+/// The number of nodes to probe with datagrams: even if all nodes probe at once, none gets more probes than it will
+/// answer.
 const NEIGHBOURS: usize = 3;
 
 /// The balancers of the nodes whose addresses follow this one's, and the place from which they are reached.
@@ -238,7 +239,7 @@ fn balancers(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv
     balancers.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != own).collect()
 }
 
-/// Nodes that say that they have the same address: each gets what is meant for the other.
+/// Reports nodes that advertise the same address: each gets the other's traffic.
 fn nodes_of_one_address(record: &NodeRecord) -> Vec<Finding> {
     let mut findings = Vec::new();
     for network in record.intent.networks.iter().filter(|network| network.ingress) {
@@ -249,16 +250,16 @@ fn nodes_of_one_address(record: &NodeRecord) -> Vec<Finding> {
         for (node, count) in count.into_iter().filter(|(_, count)| *count > 1) {
             findings.push(Finding::new(
                 format!("{count} nodes have the address {node}"),
-                "give each its own, and have it join again with --advertise-addr",
+                "give each node its own address, and rejoin it with --advertise-addr",
             ));
         }
     }
     findings
 }
 
-/// Overlays with addresses that this machine reaches elsewhere: it may have joined since they were made.
+/// Reports overlay subnets that overlap a route of this host, which may have joined after they were created.
 fn clashes(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding> {
-    // Two halves of everything are a default route, as tunnels set it.
+    // Two /1 routes are a default route, as VPNs set it.
     let routes = || routes.iter().filter(|route| route.prefix_len() > 1);
     let mut findings = Vec::new();
     for network in &record.intent.networks {
@@ -266,11 +267,11 @@ fn clashes(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding> {
             if let Some(route) = routes().find(|route| route.contains(&subnet) || subnet.contains(*route)) {
                 findings.push(Finding::new(
                     format!(
-                        "subnet {subnet} of network {} overlaps with {route}, which this machine reaches elsewhere: its \
-                         containers on the network do not",
+                        "subnet {subnet} of network {} overlaps with {route}, which this machine has a route to: \
+                         containers on the network cannot reach it",
                         network.name
                     ),
-                    "make the network anew with another --subnet",
+                    "recreate the network with another --subnet",
                 ));
             }
         }
@@ -298,23 +299,20 @@ fn silence(heard: Heard, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding>
 const ONE_MTU: &str = "give the links between the nodes one MTU, or networks a smaller one: `network create --opt \
                        com.docker.network.driver.mtu=1400`";
 
-/// Of nodes that answer through the tunnels, those to which the tunnels' packets go in pieces: that takes time, and many a
-/// firewall drops them. The kernel allows it for tunnels, so the nodes are asked beside them; who does not answer pings is left out.
+/// Reports reachable nodes to which tunnel packets are fragmented, which is slow and often blocked by firewalls. The
+/// kernel allows fragmentation for tunnels, so the nodes are probed outside them; nodes that ignore pings are skipped.
 fn reached_in_pieces(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
     let longest = record.intent.networks.iter().map(|network| record.outer_length(network)).max();
     let Some(length) = longest.filter(|_| !nodes.is_empty()) else { return Vec::new() };
     let heard = probe(nodes, length).unwrap_or_default().into_iter();
     let in_pieces = heard.filter(|(_, heard)| heard.small && !heard.large);
     let finding = |(node, _): (Ipv4Addr, Heard)| {
-        Finding::new(
-            format!("packets of {length} octets, as tunnels have, come to node {node} in pieces only"),
-            ONE_MTU,
-        )
+        Finding::new(format!("tunnel-sized packets of {length} octets reach node {node} only when fragmented"), ONE_MTU)
     };
     in_pieces.map(finding).collect()
 }
 
-/// Whether the kernel soon has no room for new connections.
+/// Reports a nearly full conntrack table.
 fn connections() -> Option<Finding> {
     let read = |name: &str| sysctl::read(&format!("net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
     many_connections(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
@@ -332,12 +330,12 @@ fn many_connections(count: u64, limit: u64) -> Option<Finding> {
     })
 }
 
-/// Of the settings that are too `small`, each with what it should be.
+/// Reports the neighbour table sysctls that are too `small`, each with its recommended value.
 fn few_neighbours(small: &[(String, u32)]) -> Option<Finding> {
     let settings: Vec<String> = small.iter().map(|(path, least)| format!("{path}={least}")).collect();
     (!settings.is_empty()).then(|| {
         Finding::new(
-            "the kernel's table of neighbours is small: among many containers, new connections fail",
+            "the kernel's neighbour table is small: with many containers, new connections fail",
             format!("nothing before joining a swarm, which enlarges it; else sysctl -w {}", settings.join(" ")),
         )
     })
@@ -346,8 +344,8 @@ fn few_neighbours(small: &[(String, u32)]) -> Option<Finding> {
 fn few_descriptors(most: usize) -> Option<Finding> {
     (most < DESCRIPTORS_MIN).then(|| {
         Finding::new(
-            format!("what is started from here may open {most} files: too few for many networks and published ports"),
-            "ulimit -n 1048576 before skep is started, or LimitNOFILE=1048576 in its unit of systemd",
+            format!("processes started from here may open {most} files: too few for many networks and published ports"),
+            "run ulimit -n 1048576 before starting skep, or set LimitNOFILE=1048576 in its systemd unit",
         )
     })
 }

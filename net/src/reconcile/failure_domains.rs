@@ -1,7 +1,8 @@
-//! What a node's data plane consists of, so that one part that cannot be made does not stop the others.
+//! Splits a node's data plane into failure domains, so that one part that cannot be set up does not block the others.
 //!
-//! Used by `node`. Invariant: every operation belongs to one part. What joins two namespaces belongs to the one that
-//! lives by it: a container's leg, with what is on it, to the container, a load balancer's to its network.
+//! Used by `node`. Invariant: every operation belongs to one part. A link between two namespaces belongs to the part
+//! that depends on it: a container's veth and its configuration to the container, a load balancer's veth to its
+//! network.
 
 use crate::model::names::{BALANCER_PREFIX, INGRESS_SANDBOX, OVERLAY_PREFIX};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +58,7 @@ impl Parts {
         Self { places: places.collect(), ends }
     }
 
-    /// Whose an operation is.
+    /// The part that an operation belongs to.
     pub(crate) fn of(&self, op: &Op) -> Part {
         let Some(link) = op.link() else { return self.of_place(op.place(), None) };
         let own = (op.place(), link.to_owned());
@@ -82,8 +83,9 @@ impl Parts {
     }
 }
 
-/// What was asked for, without the networks that contradict themselves or those before them; of these, what was asked
-/// for before, if that can stay. Networks that were there before come first. Who is on them is as it is wanted.
+/// Returns the desired intent without the networks that are invalid or conflict with earlier ones. Such a network keeps
+/// its previous definition if that is still valid. Existing networks take precedence. Endpoints and services are taken
+/// from the desired intent.
 pub(crate) fn without_contradictions(
     wanted: &NodeIntent,
     before: Option<&NodeIntent>,
@@ -114,8 +116,8 @@ pub(crate) fn without_contradictions(
     (NodeIntent { networks: sound.networks, ..wanted.clone() }.without_strays(None), failures)
 }
 
-/// Takes out the endpoints and services that do not fit on their networks, and says why. Such a service stays as it was before, if it
-/// can; of two that want one port, who has it keeps it.
+/// Removes the endpoints and services that are invalid on their networks and returns the reasons. Such a service keeps
+/// its previous definition if possible. If two services request the same port, its current holder keeps it.
 pub(crate) fn leave_out_misfits(intent: &mut NodeIntent, before: Option<&NodeIntent>) -> Vec<(NetworkId, Error)> {
     let networks: BTreeMap<_, _> = intent.networks.iter().map(|network| (&network.id, network)).collect();
     let mut misfits = Vec::new();

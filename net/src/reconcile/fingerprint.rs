@@ -1,7 +1,8 @@
-//! By what a command tells cheaply that nobody has damaged the host's side of its containers' networks, outside of a swarm.
+//! A fingerprint of the host side of local container networks, with which a command cheaply detects external changes
+//! outside of a swarm.
 //!
-//! Noted by whoever has compared the host's rules with the plan, and read by `mend`. Invariant: they only say whether to look. What is
-//! repaired follows from the records, so that an outdated note costs one look.
+//! Written after the host's rules were compared with the plan, and read by `mend`. Invariant: it only decides whether
+//! to compare. Repairs follow from the records, so an outdated fingerprint costs one comparison.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -19,19 +20,19 @@ use crate::plan;
 use crate::reconcile::linux::Linux;
 use crate::state::State;
 
-/// What is so while all is well.
+/// The state of the host while the networks are intact.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Landmarks {
-    /// Of the host's rules, when ours were as planned.
+    /// The nftables generation of the host when skep's rules last matched the plan.
     pub(crate) generation: Option<u32>,
     /// Bridges and their ports, which are up.
     links: Vec<String>,
-    /// The host's on these bridges.
+    /// The host's addresses on these bridges.
     addresses: Vec<Ipv4Addr>,
 }
 
 impl Landmarks {
-    /// Those of a state, with the rules that there are now.
+    /// The fingerprint of a state, with the current ruleset generation.
     pub(crate) fn of(state: &State, linux: &mut Linux) -> Self {
         let socket = linux.socket(&Place::Host, Protocol::Netfilter).ok();
         let routed = state.bridged().filter(|network| network.is_hosts_gateway(Family::Ipv4));
@@ -47,14 +48,14 @@ impl Landmarks {
         are_up(&self.links) && self.addresses.iter().all(is_own)
     }
 
-    /// Without what is not there: what cannot be repaired is not to hold up every command.
+    /// Drops the links and addresses that are missing, so that unrepairable damage does not slow down every command.
     pub(crate) fn standing(mut self) -> Self {
         self.links.retain(|link| are_up(std::slice::from_ref(link)));
         self.addresses.retain(is_own);
         self
     }
 
-    /// Leaves them for the next command. The lock is held.
+    /// Saves the fingerprint for the next command. The caller holds the lock.
     pub(crate) fn note(&self, paths: &NetPaths) {
         let path = paths.landmarks();
         if self.links.is_empty() || files::store_volatile(&path, self).is_err() {
@@ -63,7 +64,7 @@ impl Landmarks {
     }
 }
 
-/// The ends of containers' legs on the host's bridges.
+/// The host ends of containers' veth pairs on the host's bridges.
 pub(crate) fn ports(state: &State) -> Vec<String> {
     let mut ports = Vec::new();
     for record in state.records() {
@@ -73,7 +74,8 @@ pub(crate) fn ports(state: &State) -> Vec<String> {
     ports
 }
 
-/// Whether none of these links of this thread's is known to be gone or down. A list of all would take longer.
+/// Whether none of these links in this thread's namespace is known to be missing or down. Dumping all links would be
+/// slower.
 pub(crate) fn are_up(links: &[String]) -> bool {
     let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)) else { return true };
     links.iter().all(|link| sys::is_up(&socket, link))

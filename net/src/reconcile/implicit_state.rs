@@ -1,5 +1,5 @@
-//! What the kernel does by itself, and so is in no plan, but can be taken from it: the routes to its addresses' subnets, that
-//! bridges use their ports, and that they learn who is where.
+//! Restores implicit kernel state that is in no plan but that other programs can remove: subnet routes, the forwarding
+//! state of bridge ports, and MAC learning.
 //!
 //! Used where everything is looked at. Containers' namespaces are left to them.
 
@@ -13,7 +13,7 @@ use crate::model::{LinkKind, Place, Plan, Space};
 use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 
-/// What it takes for all that to be so in one namespace, which is like `seen` and is to be as in `desired`.
+/// The operations that restore this state in one namespace, given the observed `seen` and the `desired` plan.
 pub(crate) fn restore(linux: &mut Linux, place: &Place, seen: &Space, desired: &Plan) -> Result<Vec<Op>> {
     let Some(wanted) = desired.places.get(place) else { return Ok(Vec::new()) };
     let mut ops = Vec::new();
@@ -33,7 +33,8 @@ pub(crate) fn restore(linux: &mut Linux, place: &Place, seen: &Space, desired: &
     Ok(ops)
 }
 
-/// Removes the entries by which our bridges do not learn where somebody of ours is. Those for others are their maker's business.
+/// Removes static FDB entries that stop skep's bridges from learning the port of one of its MAC addresses. Entries for
+/// other addresses are left alone.
 fn pinned(linux: &mut Linux, place: &Place, wanted: &Space, desired: &Plan) -> Result<Vec<Op>> {
     let behind_ports = wanted.links.values().filter(|link| link.master.is_some()).filter_map(|link| match &link.kind {
         LinkKind::Veth { peer: Some((other, peer)), .. } => desired.places.get(other)?.links.get(peer)?.mac,
@@ -43,7 +44,7 @@ fn pinned(linux: &mut Linux, place: &Place, wanted: &Space, desired: &Plan) -> R
     if ours.is_empty() {
         return Ok(Vec::new());
     }
-    let failed = |source| Error::Observe { what: "entries of bridges", place: place.to_string(), source };
+    let failed = |source| Error::Observe { what: "bridge FDB entries", place: place.to_string(), source };
     let (socket, mut ops) = (linux.route(place)?, Vec::new());
     for entry in route::fixed_entries(socket).map_err(failed)? {
         let mac = MacAddress(entry.mac);

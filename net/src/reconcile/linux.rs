@@ -1,7 +1,7 @@
-//! The real kernel: sockets in every namespace, and each operation as its call.
+//! The Linux implementation of `Kernel`: netlink sockets for each namespace, and the calls that execute each operation.
 //!
-//! Made anew for each call of [`crate::Net`]. Invariant: a namespace is entered only to open a
-//! socket in it or to write a setting; all else goes through the sockets.
+//! Created for each call of [`crate::Net`]. Invariant: a namespace is entered only to open a socket in it or to write a
+//! sysctl; everything else goes through the sockets.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,7 +34,7 @@ use crate::model::ruleset::Ruleset;
 use crate::model::{Family, Layer, Link, LinkKind, Place};
 use crate::reconcile::apply::Kernel;
 
-/// Octets for a thread that only closes.
+/// The stack size of the thread that closes sockets.
 const CLOSING_STACK: usize = 64 << 10;
 
 /// The kernel, as seen from the calling thread's namespace.
@@ -44,13 +44,13 @@ pub(crate) struct Linux {
     sockets: BTreeMap<(Place, Protocol), NetlinkSocket>,
     routing: BTreeMap<Place, RouteSocket>,
     ipvs_family: Option<Option<u16>>,
-    /// Of the links that were seen since the last one came or went.
+    /// Cached link indices; cleared whenever a link is added or removed.
     indices: BTreeMap<(Place, String), u32>,
 }
 
 impl Drop for Linux {
-    /// Whoever closes a socket of netfilter waits until every processor has let go of the rules that were removed last, some ten
-    /// milliseconds. Nobody has to who is done.
+    /// Closing a netfilter socket waits until every CPU has released the last removed rules, some ten milliseconds. A
+    /// separate thread does it, so that the caller need not wait.
     fn drop(&mut self) {
         let sockets: Vec<NetlinkSocket> = std::mem::take(&mut self.sockets).into_values().collect();
         if !sockets.is_empty() {
@@ -135,7 +135,7 @@ impl Linux {
         Ok(family)
     }
 
-    /// Whether packets can be sealed here.
+    /// Probes whether this kernel can encrypt packets with IPsec.
     ///
     /// # Errors
     /// Why they cannot.
@@ -147,12 +147,12 @@ impl Linux {
         }
     }
 
-    /// Forgets tracked connections. That it fails only makes them last until they time out.
+    /// Deletes stale conntrack entries. On failure they just remain until they time out.
     pub(crate) fn forget(&mut self, place: &Place, is_stale: impl Fn(&Connection) -> bool) {
         self.forget_of(place, None, is_stale);
     }
 
-    /// The same, sooner where it is known by whom alone stale ones are answered.
+    /// The same, but faster if all stale entries are known to have the reply source `answered_by`.
     pub(crate) fn forget_of(
         &mut self,
         place: &Place,
@@ -162,7 +162,7 @@ impl Linux {
         let Ok(socket) = self.socket(place, Protocol::Netfilter) else { return };
         match conntrack::forget(socket, answered_by, is_stale) {
             Ok(count) => tracing::debug!(%place, count, "forgot connections"),
-            Err(failure) => tracing::debug!(%place, %failure, "connections are not forgotten"),
+            Err(failure) => tracing::debug!(%place, %failure, "cannot delete conntrack entries"),
         }
     }
 
@@ -183,7 +183,7 @@ impl Linux {
         Ok(link.map(|link| link.index).inspect(|index| _ = self.indices.insert(key, *index)))
     }
 
-    /// Goes by these indices of links from now on, and asks for others.
+    /// Replaces the link index cache; other links are looked up on demand.
     pub(crate) fn note_indices(&mut self, seen: impl Iterator<Item = ((Place, String), u32)>) {
         self.indices = seen.collect();
     }
@@ -203,7 +203,7 @@ impl Linux {
         result.map_err(|source| Error::Kernel { operation: operation(), place: place.to_string(), source })
     }
 
-    /// The index of a link of the host that others are on.
+    /// The index of a host link that is the parent of other links.
     fn parent(&mut self, link: &str) -> io::Result<u32> {
         let index = self.index(&Place::Host, link).map_err(io::Error::other)?;
         index.ok_or_else(|| io::Error::other(format!("link {link} of this machine is gone")))
@@ -259,8 +259,8 @@ impl Linux {
         }
     }
 
-    /// Makes a link in another namespace, with a name that nobody has at first: kernels before 6.14 take one for taken that
-    /// the host has.
+    /// Creates a link in another namespace under a unique temporary name, then renames it: kernels before 6.14 reject a
+    /// name that exists on the host.
     fn add_from_host(
         &mut self,
         place: &Place,
@@ -277,21 +277,21 @@ impl Linux {
                 false => Error::Kernel { operation: format!("add link {name}"), place: place.to_string(), source },
             });
         }
-        let operation = || format!("name link {name}");
+        let operation = || format!("rename link to {name}");
         self.on_link(place, &own, operation, |socket, index| route::rename_link(socket, index, name))
     }
 
-    /// Leaves no checksums to what is below a tunnel.
+    /// Disables checksum offload on a tunnel.
     pub(crate) fn make_checksums(&self, place: &Place, link: &str) -> Result<()> {
         let made = self.inside(place, || sys::make_checksums(link))?;
         made.map_err(|source| Error::Kernel {
-            operation: format!("make the checksums for link {link}"),
+            operation: format!("disable checksum offload on link {link}"),
             place: place.to_string(),
             source,
         })
     }
 
-    /// The host's own link of this kind, in words.
+    /// Describes the host's first matching link, for error messages.
     fn tunnel(&mut self, is_it: impl Fn(&KernelLink) -> bool) -> Option<String> {
         let links = self.route(&Place::Host).ok().and_then(|socket| route::links(socket).ok())?;
         links.into_iter().find(is_it).map(|link| format!("link {}", link.name))
@@ -370,7 +370,7 @@ impl Linux {
         })?
     }
 
-    /// A machine that forwards because of us does so no longer than our rules say for whom.
+    /// Disables the IP forwarding that skep enabled, so that it does not outlast the rules that filter it.
     fn end_forwarding(&self, place: &Place, layer: Layer) {
         if let (Place::Host, Layer::Packets(family)) = (place, layer) {
             ip_forward::end(&self.paths, family);
@@ -407,7 +407,7 @@ fn has_no_such_rules(failure: &io::Error) -> bool {
     matches!(errno(failure), Some(nix::libc::ENOENT | nix::libc::EOPNOTSUPP | nix::libc::EAFNOSUPPORT))
 }
 
-/// A removal, which may find nothing there any more.
+/// Treats the removal of a missing object as success.
 fn unless_gone(removal: Result<()>) -> Result<()> {
     match removal {
         Err(Error::Kernel { source, .. }) if is_gone(&source) => Ok(()),
@@ -427,7 +427,7 @@ impl Kernel for Linux {
     fn execute(&mut self, op: &Op) -> Result<()> {
         let outcome = self.carry_out(op);
         if matches!(op, Op::AddLink { .. } | Op::RemoveLink { .. } | Op::RemoveNamespace { .. }) {
-            // Others come and go with it.
+            // Other links may be added or removed with it.
             self.indices.clear();
         }
         outcome
@@ -472,23 +472,25 @@ impl Linux {
                 || format!("add route to {} over {link}", address.trunc()),
                 |socket, index| route::add_subnet_route(socket, index, *address),
             ),
-            Op::OpenPort { place, link } => self.on_link(place, link, || format!("open port {link}"), route::open_port),
+            Op::OpenPort { place, link } => {
+                self.on_link(place, link, || format!("unblock bridge port {link}"), route::open_port)
+            }
             Op::Unpin { place, link, is_bridge, mac } => {
                 let forget = if *is_bridge { route::disown } else { route::unlearn };
-                let operation = || format!("forget the way to {mac}");
+                let operation = || format!("remove the forwarding entry for {mac}");
                 unless_gone(self.on_link(place, link, operation, |socket, index| forget(socket, index, mac.0)))
             }
             Op::RemoveRoute { place, route } => self.change_route(place, route, false),
             Op::AddWayBack { place, way } => self.on_link(
                 place,
                 &way.link,
-                || format!("lead answers back over {}", way.entry),
+                || format!("add the return route via {}", way.entry),
                 |socket, index| policy_routing::add(socket, index, way.entry),
             ),
             Op::RemoveWayBack { place, way } => unless_gone(self.on_link(
                 place,
                 &way.link,
-                || format!("lead no answers back over {}", way.entry),
+                || format!("remove the return route via {}", way.entry),
                 |socket, index| policy_routing::remove(socket, index, way.entry),
             )),
             Op::SetNeighbour { place, link, address, mac } => self.neighbour(place, link, *address, *mac, true),
@@ -529,7 +531,7 @@ impl Linux {
             return Ok(());
         }
         let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
-        // Without what this kernel does not have, plans are made from then on.
+        // The marker makes later plans omit the feature that this kernel lacks.
         let is_unknown = has_no_such_rules(&refused.source);
         let has_others =
             || !ruleset.time_outs().is_empty() && table::replace(socket, &ruleset.without_time_outs()).is_ok();
@@ -551,12 +553,12 @@ impl Linux {
     ) -> Result<()> {
         let socket = self.socket(place, Protocol::Netfilter)?;
         let failed = |source| Error::Firewall { place: place.to_string(), detail: "some rules".to_owned(), source };
-        // Where only elements differ it stays, whatever it is. To ask for it is to list all chains.
+        // The digest is unchanged if only elements differ. Querying it would list all chains.
         let digest = digest.or_else(|| Some(before.digest()).filter(|digest| *digest == ruleset.digest()));
         let digest = digest.map_or_else(|| table::digest(socket, ruleset.layer), |known| Ok(Some(known)));
         match digest.map_err(failed)? {
             Some(digest) if change::change(socket, digest, before, ruleset) => Ok(()),
-            _ => Err(failed(std::io::Error::other("the table is not as it was known to be"))),
+            _ => Err(failed(std::io::Error::other("the table was changed externally"))),
         }
     }
 
@@ -598,7 +600,7 @@ impl Linux {
             ),
             Op::SetBalance { place, mark, balance } => self.ipvs(
                 place,
-                || format!("spread the connections of {mark:#x}"),
+                || format!("set the scheduler of virtual service {mark:#x}"),
                 |socket, family| ipvs::set_balance(socket, family, *mark, *balance),
             ),
             Op::RemoveService { place, mark } => self.ipvs(

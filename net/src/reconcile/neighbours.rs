@@ -1,4 +1,5 @@
-//! What the kernel knows of neighbours: room for those of many containers, and news of an address that has another holder.
+//! ARP and NDP upkeep: enlarges the kernel's neighbour table for many containers, and announces or flushes addresses
+//! that change owner.
 
 use std::net::IpAddr;
 use std::thread;
@@ -18,25 +19,26 @@ use crate::reconcile::apply;
 use crate::reconcile::linux::Linux;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
-/// So long a bridge is given to take up a new port. That is the work of a thread of the kernel's, which has it done at once.
+/// How long to wait for a new bridge port to run. A kernel thread does that almost immediately.
 const CARRIER: Duration = Duration::from_millis(100);
 
 /// How many neighbours all namespaces of a machine may have together (arp(7)), for each family: a container has one for each that
 /// it talks to.
 const LIMITS: [(&str, u32); 3] = [("gc_thresh3", 65_536), ("gc_thresh2", 49_152), ("gc_thresh1", 8192)];
 
-/// Where less is allowed, new connections fail once there are many containers. A namespace that is not the first one has no
-/// such limits of its own.
+/// Raises the neighbour table limits: with lower ones, new connections fail once there are many containers. Only the
+/// initial namespace has these sysctls.
 pub(crate) fn make_room() {
     for (path, least) in too_small(|path| sysctl::read(path).ok()) {
         if let Err(error) = sysctl::write(&path, &least.to_string()) {
-            tracing::warn!(%error, path, "the table of neighbours stays small");
+            tracing::warn!(%error, path, "cannot enlarge the neighbour table");
         }
     }
 }
 
-/// Has the legs on bridges that a container did not have `before` tell their addresses again: when they came up and did so, their
-/// ports let nothing through yet. Those on overlays tell nobody, so their bridges forget where they knew the address to be.
+/// Announces the addresses of bridge endpoints that the container did not have `before`: their announcement at link-up
+/// was lost, as the ports did not forward yet. Overlay endpoints do not announce, so the learned bridge entry for the
+/// address is removed instead.
 pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&SandboxRecord>, linux: &mut Linux) {
     let is_new = |leg: &Endpoint| before.is_none_or(|before| !before.sandbox.endpoints.contains(leg));
     for leg in record.sandbox.endpoints.iter().filter(|leg| is_new(leg)) {
@@ -46,7 +48,7 @@ pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&Sa
             false => Ok(()),
         };
         if let Err(failure) = told {
-            tracing::debug!(%failure, "neighbours learn of an address by themselves");
+            tracing::debug!(%failure, "cannot announce an address; neighbours will resolve it again later");
         }
     }
 }
@@ -58,7 +60,8 @@ fn unlearn(state: &State, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
     linux.on_link(&place, names::OVERLAY_VXLAN, operation, |socket, tunnel| route::unlearn(socket, tunnel, leg.mac.0))
 }
 
-/// A link tells its addresses whenever it is given a MAC address, also its own (`arp_notify`, `ndisc_notify` in the kernel's ip-sysctl).
+/// A link announces its addresses whenever its MAC address is set, even to the same value (`arp_notify`, `ndisc_notify`
+/// in the kernel's ip-sysctl).
 fn announce_leg(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (id, operation) = (&record.intent.id, || format!("announce {}", leg.interface));
     linux.on_link(&Place::Host, &names::veth(id.as_str(), leg.network.as_str()), operation, |socket, port| {
@@ -73,9 +76,9 @@ fn announce_leg(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Re
     linux.on_link(&inside, &leg.interface, operation, |socket, link| route::set_link(socket, link, same))
 }
 
-/// For each container, what has it ask anew for the addresses that services have got since `before`. On an overlay an address says
-/// which MAC address it has, but a service's has the balancer's: who knew it as a container's would send to nobody for most of a minute.
-/// The other way round, the balancer passes on what it gets.
+/// For each container, the operations that flush its neighbour entries for addresses that became service VIPs since
+/// `before`. On an overlay an address determines its MAC address, but a VIP has the balancer's: a container with the
+/// old entry would lose packets for most of a minute. In the opposite case the balancer forwards what it gets.
 pub(crate) fn outdated(state: &State, before: &NodeRecord, after: &NodeRecord) -> Vec<Vec<Op>> {
     let mut taken = Vec::new();
     for (old, new) in after.intent.services.since(&before.intent.services) {
@@ -107,12 +110,13 @@ pub(crate) fn outdated(state: &State, before: &NodeRecord, after: &NodeRecord) -
 pub(crate) fn forget(paths: &NetPaths, outdated: &[Vec<Op>]) {
     for ops in outdated {
         if let Err(failure) = apply::down(&mut Linux::new(paths), ops) {
-            tracing::debug!(%failure, "a container learns of a service's address by itself");
+            tracing::debug!(%failure, "cannot flush a container's neighbour entry for a service address; it will \
+                         expire");
         }
     }
 }
 
-/// Which settings there are that allow less, and what they should be.
+/// The neighbour table sysctls that are too low, with their minimum values.
 pub(crate) fn too_small(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
     let all = ["ipv4", "ipv6"].into_iter().flat_map(|family| LIMITS.map(|(name, least)| (family, name, least)));
     let paths = all.map(|(family, name, least)| (format!("net/{family}/neigh/default/{name}"), least));

@@ -1,7 +1,8 @@
-//! Reads the kernel into the plan's own types.
+//! Reads the kernel's current network state (links, addresses, routes, firewall) into the plan's types, for diffing
+//! against the desired plan.
 //!
-//! Used before every change. Looks only where the scope says, and of settings only at those that
-//! the plan asks for. Invariant: observing changes nothing.
+//! Runs before every change. Reads only what the scope covers, and only the sysctls that the plan sets. Invariant:
+//! observing changes nothing.
 
 use crate::kernel::host_links::host_link;
 use crate::kernel::host_links::ipv4;
@@ -27,7 +28,7 @@ use crate::model::{
 use crate::reconcile::linux;
 use crate::reconcile::linux::Linux;
 
-/// The link by which what this thread's namespace sends to the world leaves.
+/// The link of the default route in this thread's namespace.
 pub(crate) fn way_out_link() -> Option<String> {
     way_out(&std::fs::read_to_string("/proc/thread-self/net/route").ok()?).map(str::to_owned)
 }
@@ -55,8 +56,8 @@ pub fn is_device(link: &str) -> bool {
     host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
 }
 
-/// What there is within the scope. What is `known` of namespaces that are the node's alone is taken as it is, but for their
-/// links: there may be thousands of entries, and containers come and go.
+/// Observes the state within the scope. For namespaces that only the node uses, `known` is trusted, since they may have
+/// thousands of entries. Their links are still read, because containers come and go.
 pub(crate) fn observe(linux: &mut Linux, scope: &Scope, desired: &Plan, mut known: Plan) -> Result<Plan> {
     let mut observed = Plan::default();
     let mut indices = BTreeMap::new();
@@ -78,7 +79,7 @@ pub(crate) fn observe(linux: &mut Linux, scope: &Scope, desired: &Plan, mut know
             None if wanted.is_some() || *reach == Reach::Whole => content(linux, place, reach, wanted, &mut space)?,
             None => {}
         }
-        // Containers change it as they come and go, whoever has looked at the rest.
+        // This table changes as containers come and go, so it is read even if the rest was taken from `known`.
         if wanted.is_some_and(|wanted| wanted.guard.is_some()) || matches!(reach, Reach::Links { firewall: true, .. }) {
             space.guard = firewall(linux, place, Layer::Frames, wanted)?;
         }
@@ -108,7 +109,7 @@ fn take_as_known(known: &mut Space, space: &mut Space) {
     space.sysctls = take(&mut known.sysctls);
 }
 
-/// Of pairs of which one end was not looked at, what is known holds.
+/// Keeps the known pairing of veths whose other end was not observed.
 pub(crate) fn keep_pairs(known: Option<&Space>, space: &mut Space) {
     for (name, link) in &mut space.links {
         let known = known.and_then(|known| known.links.get(name)).map(|known| &known.kind);
@@ -182,7 +183,8 @@ fn links(
     Ok(())
 }
 
-/// The families that are looked at where these are wanted. Who wants no IPv6 has none: his links have it switched off.
+/// The address families to observe for these desired addresses. If none is IPv6, IPv6 is disabled on the links and is
+/// skipped.
 fn families(mut wanted: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Family> {
     let ipv6 = wanted.any(|address| address.is_ipv6()).then_some(Family::Ipv6);
     std::iter::once(Family::Ipv4).chain(ipv6)
@@ -265,7 +267,8 @@ fn content(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Spac
     Ok(())
 }
 
-/// Who brings a container to the mesh looks at its links alone: he plans no virtual services, and would remove those that he saw.
+/// Whether to read IPVS services. Attaching a container to the mesh observes only links: that plan has no virtual
+/// services, so it would remove any that were observed.
 fn shows_services(place: &Place, reach: &Reach) -> bool {
     let is_balancer = |name: &str| name == names::INGRESS_SANDBOX || name.starts_with(names::BALANCER_PREFIX);
     *reach == Reach::Whole && matches!(place, Place::Named(name) if is_balancer(name))
@@ -312,7 +315,7 @@ pub(crate) fn unrouted(linux: &mut Linux, place: &Place, space: &Space) -> Resul
     Ok(addresses)
 }
 
-/// Over the links over which some are wanted.
+/// Reads the policy routing entries of the links for which the plan has any.
 fn ways_back(linux: &mut Linux, place: &Place, wanted: &Space, space: &mut Space) -> Result<()> {
     let socket = linux.route(place)?;
     let links: BTreeSet<&String> = wanted.ways_back.iter().map(|way| &way.link).collect();
@@ -320,7 +323,7 @@ fn ways_back(linux: &mut Linux, place: &Place, wanted: &Space, space: &mut Space
         let Some(link) = route::link(socket, name).map_err(failed("links", place))? else { continue };
         for family in families(wanted.ways_back.iter().map(|way| way.entry)) {
             let entries = netlink::policy_routing::list(socket, family, link.index);
-            let entries = entries.map_err(failed("rules for routing", place))?.into_iter();
+            let entries = entries.map_err(failed("policy routing rules", place))?.into_iter();
             space.ways_back.extend(entries.map(|entry| WayBack { link: name.clone(), entry }));
         }
     }
@@ -391,7 +394,7 @@ fn sysctls(linux: &Linux, place: &Place, wanted: &BTreeMap<String, String>) -> R
     })
 }
 
-/// Tells veths whose other end is where the plan wants it: both ends name each other's index.
+/// Records the peer of each veth that is paired as planned: both ends name each other's index.
 fn pair_up(observed: &mut Plan, desired: &Plan, indices: &Indices) {
     let mut paired = BTreeSet::new();
     for (place, space) in &desired.places {

@@ -1,7 +1,8 @@
-//! What others have taken from containers that run is put back by whoever comes next: without an agent nobody else does.
+//! Repairs the links and rules of running containers after external changes. Without an agent, the next command has to
+//! do it.
 //!
-//! Called by `connect` where it plans the shared rules whole, which looks at the links, and by `cli/engine` for every command, which
-//! goes by [`Landmarks`]. Invariant: that it fails is no reason to fail what somebody really wants.
+//! Called by `connect` when it plans the shared rules in full, which checks the links, and by `cli/engine` for every
+//! command, which checks [`Landmarks`]. Invariant: a failed repair does not fail the requested operation.
 
 use skep_common::error::chain_of;
 use skep_common::files::load;
@@ -24,10 +25,11 @@ use crate::reconcile::{diff, observe};
 use crate::state::{SandboxRecord, State};
 
 impl Net {
-    /// Puts back the rules of containers that run, if somebody has flushed all there were (`systemctl restart nftables`); outside of a
-    /// swarm also single ones, and the host's links and addresses. Reads no record unless something has changed.
+    /// Restores the rules of running containers after the whole ruleset was flushed (`systemctl restart nftables`);
+    /// outside of a swarm also single rules, and the host's links and addresses. Reads no record unless something has
+    /// changed.
     pub fn restore_rules(&self) {
-        // An ordinary user's are in a network of his own.
+        // Rootless containers are in the user's own network namespace.
         if self.uplink.is_none()
             && self.record_names().is_ok_and(|names| !names.is_empty())
             && self.may_be_damaged()
@@ -37,7 +39,8 @@ impl Net {
         }
     }
 
-    /// Looks at everything, and puts it right if others have damaged the host's side: for an agent that is in no swarm.
+    /// Compares everything with the plan, and repairs external damage to the host side. For an agent that is not in a
+    /// swarm.
     ///
     /// # Errors
     /// The state or the kernel cannot be read.
@@ -50,7 +53,7 @@ impl Net {
             Ok(is_host_damaged(&ops))
         };
         outside_of_event_loops(|| {
-            // Without the lock, so that no container waits. What one changes meanwhile looks like damage.
+            // Check without the lock first, so that no container waits. A concurrent change then looks like damage.
             if !is_damaged(&self.state()?).unwrap_or(true) {
                 return Ok(());
             }
@@ -63,7 +66,7 @@ impl Net {
         })
     }
 
-    /// Whether there are no rules, which some containers do not need, or something is not as it was noted.
+    /// Whether the rules are missing (some containers need none), or the host differs from the saved fingerprint.
     fn may_be_damaged(&self) -> bool {
         let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
         let has_changed = |noted: Landmarks| noted.generation != table::generation(&socket) || !noted.stand();
@@ -74,7 +77,7 @@ impl Net {
     }
 
     fn restore_rules_now(&self) -> Result<()> {
-        // Whoever has the lock may be about to make them, or to take them away.
+        // The lock's holder may be about to create or remove them.
         let Some(lock) = self.paths.hold_if_free()? else { return Ok(()) };
         let state = self.state()?;
         let bridges = plan::bridges_in_use(&state);
@@ -97,7 +100,8 @@ impl Net {
         Ok(())
     }
 
-    /// Whether the host has. Mostly it is their own rules that others have changed, and no container needs a look.
+    /// Whether the host's rules match the plan. Usually other programs changed only their own rules, and no container
+    /// needs checking.
     fn has_planned_rules(&self, state: &State, linux: &mut Linux) -> Result<bool> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         self.plan_host(state, &mut desired, &mut scope);
@@ -105,14 +109,14 @@ impl Net {
         Ok(diff::diff(&observed, &desired).is_empty())
     }
 
-    /// For who has just made the host's rules as planned, and holds the lock.
+    /// Saves the fingerprint. The caller holds the lock and has just applied the host's rules.
     pub(crate) fn note_landmarks(&self, state: &State, linux: &mut Linux) {
         if self.uplink.is_none() && state.node.is_none() {
             Landmarks::of(state, linux).note(&self.paths);
         }
     }
 
-    /// Puts back whatever is gone, if a look at the host's links says that something is. `before` is what was seen before
+    /// Runs a repair if the host's links show that something is missing. `before` is what was observed before
     /// `newcomer` was connected.
     pub(crate) fn mend(&self, state: &State, newcomer: &SandboxRecord, before: &Plan, linux: &mut Linux) {
         if !fingerprint::are_up(&fingerprint::ports(state)) || had_lost_bridge(state, newcomer, before) {
@@ -128,8 +132,8 @@ impl Net {
     }
 }
 
-/// Whether it takes `ops` for more than what containers have done to their own links, as routers and virtual machines do. A pair
-/// whose inner end was renamed would be made anew on the host, too.
+/// Whether `ops` repair more than changes that containers made to their own links, as routers and virtual machines do.
+/// A veth pair whose inner end was renamed would be recreated on the host, too.
 fn is_host_damaged(ops: &[Op]) -> bool {
     let of_host = || ops.iter().filter(|op| op.place() == Place::Host);
     let renewed: Vec<&str> = of_host().filter(|op| matches!(op, Op::RemoveLink { .. })).filter_map(Op::link).collect();
@@ -140,14 +144,16 @@ fn is_host_damaged(ops: &[Op]) -> bool {
     })
 }
 
-/// A command may be in another network namespace than the containers' `bridges`. Their ports outlast them.
+/// Whether this thread is in the namespace of the containers' `bridges`, which a command need not be. Their ports are
+/// checked too, as they outlive the bridges.
 fn is_at_home(state: &State, bridges: &[String]) -> bool {
     let Ok(there) = crate::kernel::host_links::host_link_names() else { return false };
     bridges.iter().all(|bridge| there.contains(bridge))
         || fingerprint::ports(state).iter().any(|port| there.contains(port))
 }
 
-/// Whether a bridge was made for `newcomer` though others are on its network: their links are there, and ports of nothing.
+/// Whether a bridge was created for `newcomer` although its network has other containers: their links then exist but
+/// are attached to no bridge.
 fn had_lost_bridge(state: &State, newcomer: &SandboxRecord, before: &Plan) -> bool {
     let Some(host) = before.places.get(&Place::Host) else { return false };
     let legs = newcomer.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());

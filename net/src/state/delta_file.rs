@@ -1,8 +1,8 @@
-//! Large files that change little by little: what has changed since one was written is in a small file beside it.
+//! Delta files: changes to a large, slowly changing file are written to a small file next to it.
 //!
-//! Used for the node's record and for the names of overlays, of which one more backend changes a ten-thousandth. Invariants:
-//! amendments name the very file that they amend, so those that a kill has left beside a newer one count for nothing; and they
-//! hold all that has changed since, so that whoever has read earlier ones only reads them again.
+//! Used for the node's record and for overlay DNS names, where one more backend changes a ten-thousandth of the file.
+//! Invariants: a delta identifies the exact base file it applies to, so one left next to a newer base by a kill is
+//! ignored; and a delta is cumulative, so a reader that has the base only rereads the delta.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,13 +18,13 @@ use skep_common::files::{FileError, load, remove_replaced};
 use crate::error::Result;
 use crate::files;
 
-/// A file with fewer entries is written whole in no time.
+/// A file with fewer entries is always rewritten in full, which is cheap.
 const LARGE: usize = 256;
-/// With amendments to more than one in so many entries, it is written whole again.
+/// The base file is rewritten once more than one in this many entries has changed.
 const SHARE: usize = 8;
 
-/// Tells a file from those that had its name before: one that was replaced by rename has another inode, and size and time guard
-/// against a reused one.
+/// Distinguishes a file from earlier ones of the same name: replacing by rename changes the inode, and size and mtime
+/// guard against inode reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stamp {
     inode: u64,
@@ -41,10 +41,10 @@ impl Stamp {
     }
 }
 
-/// An entry as it is now; `None` where it is gone.
+/// An entry's new value; `None` if it was removed.
 pub(crate) type Amendment<K, V> = (K, Option<V>);
 
-/// What has changed of a file's entries, and of its others if it has two kinds.
+/// The changed entries of a file; `others` is for files with a second kind of entry.
 #[derive(Debug, Clone)]
 pub(crate) struct Changes<K, V, L = (), W = ()> {
     pub(crate) entries: Vec<Amendment<K, V>>,
@@ -57,7 +57,7 @@ impl<K, V> From<Vec<Amendment<K, V>>> for Changes<K, V> {
     }
 }
 
-/// The file of amendments.
+/// The content of a delta file.
 #[derive(Serialize, Deserialize)]
 struct Written<E, O> {
     amends: Stamp,
@@ -66,7 +66,7 @@ struct Written<E, O> {
     others: Vec<O>,
 }
 
-/// What the one writer of a file knows of it.
+/// The state of a file's single writer.
 #[derive(Debug)]
 pub(crate) struct Amended<K, V, L = (), W = ()> {
     stamp: Option<Stamp>,
@@ -74,7 +74,7 @@ pub(crate) struct Amended<K, V, L = (), W = ()> {
     others: Texts<L, W>,
 }
 
-/// Amendments as they are written: all of them with each change, which should cost no more than a copy.
+/// Serialized delta entries, cached because all of them are written on every change.
 #[derive(Debug)]
 struct Texts<K, V>(BTreeMap<K, Box<RawValue>>, PhantomData<V>);
 
@@ -100,11 +100,11 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> Amended
     /// Writes the file whole.
     ///
     /// # Errors
-    /// It cannot be written. It says then what it said before.
+    /// The file cannot be written. Its previous content is then unchanged.
     pub(crate) fn store<T: Serialize>(path: &Path, whole: &T) -> Result<Self> {
         let amendments = amendments_of(path);
         if amendments.exists() {
-            // Also where it holds the same: who has read the amendments has to see that they do not count any more.
+            // Rewrite even if the content is the same: readers of the delta must notice that it no longer applies.
             files::store_volatile(path, whole)?;
             remove_replaced(&amendments)?;
         } else {
@@ -113,7 +113,7 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> Amended
         Ok(Self { stamp: Stamp::of(path), entries: Texts::new(), others: Texts::new() })
     }
 
-    /// Has the file say `whole`, which has `length` entries and differs by `changes` from what it says now.
+    /// Updates the file to `whole`, which has `length` entries and differs from the current content by `changes`.
     ///
     /// # Errors
     /// It cannot be written: the next time it has to be stored whole.
@@ -142,18 +142,18 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> Amended
         self.stamp.is_some() && self.stamp == Stamp::of(path)
     }
 
-    /// Whether it says everything by itself.
+    /// Whether the base file is complete without a delta.
     pub(crate) fn is_whole(&self) -> bool {
         self.entries.0.is_empty() && self.others.0.is_empty()
     }
 }
 
-/// Where the amendments to a file are.
+/// The path of a file's delta.
 pub(crate) fn amendments_of(path: &Path) -> PathBuf {
     path.with_extension("amended")
 }
 
-/// What has changed of the file at `path`, which had this stamp before it was read.
+/// Reads the delta of the file at `path`, which had this stamp before it was read.
 ///
 /// # Errors
 /// The amendments cannot be read.
@@ -164,7 +164,7 @@ where
     changes::<K, V, (), ()>(path, stamp).map(|changes| changes.entries)
 }
 
-/// The same of a file with two kinds of entries.
+/// The same for a file with two kinds of entries.
 ///
 /// # Errors
 /// The amendments cannot be read.

@@ -1,4 +1,4 @@
-//! Everything that is known on disk: networks, connected sandboxes, the node's intent.
+//! The network state stored on disk: networks, connected sandboxes and the node's intent.
 //!
 //! Read by every call of [`crate::Net`] under its lock, but for those that concern one container alone or take out its share
 //! only; plan reads nothing else. Each record has one writer: the call that holds the lock.
@@ -37,7 +37,7 @@ pub(crate) struct SandboxRecord {
     pub(crate) version: u32,
     pub(crate) intent: SandboxIntent,
     pub(crate) sandbox: Arc<Sandbox>,
-    /// It has its published ports still, but nobody new is led there.
+    /// It still holds its published ports, but new connections are not forwarded to it.
     #[serde(default)]
     pub(crate) closed: bool,
     /// It was on no network, and had no port, since it was first connected: nothing of it is outside of its namespace, whatever
@@ -51,7 +51,7 @@ pub(crate) struct SandboxRecord {
     pub(crate) dns_redirect: DnsRedirect,
 }
 
-/// How a container's questions for names may be led to their port.
+/// How a container's DNS queries are redirected to the resolver's port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DnsRedirect {
@@ -98,12 +98,12 @@ impl NodeRecord {
         Some((mark_key(service), self.mark(service)?))
     }
 
-    /// Whether nothing but who is on its networks tells it from another.
+    /// Whether both are equal apart from their endpoints and services.
     pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
         self.frame() == other.frame()
     }
 
-    /// Without who is on its networks.
+    /// A copy without endpoints and services.
     pub(crate) fn frame(&self) -> Self {
         Self { intent: self.intent.frame(), marks: Marks::new(), mesh_entries: self.mesh_entries.clone(), ..*self }
     }
@@ -184,7 +184,7 @@ pub(crate) fn assign_marks(before: Option<&NodeRecord>, services: &KeyedSet<Serv
 pub(crate) struct Treatment {
     /// Whether bridged frames pass the rules for routed packets (br_netfilter).
     pub(crate) filters_bridged: bool,
-    /// Whether this machine forwards because of us: then it forwards for nobody else.
+    /// Whether skep enabled forwarding on this host; if so, only skep's traffic is forwarded.
     pub(crate) forwards_for_us: bool,
 }
 
@@ -195,7 +195,7 @@ pub(crate) struct Kernel {
     pub(crate) ipv6: Treatment,
     /// Whether it has IPv6 at all.
     pub(crate) has_ipv6: bool,
-    /// Whether IPVS drops the first packet of a client who takes a port again, so that he waits a second.
+    /// Whether IPVS drops the first packet of a client that reuses a port, which delays it by a second.
     pub(crate) delays_reuse: bool,
     /// Whether there can be rules for what comes in at bridges' ports.
     pub(crate) guards_bridges: bool,

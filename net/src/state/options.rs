@@ -1,7 +1,7 @@
-//! What docker's options, `com.docker.network.…`, say of a network with a bridge on this machine.
+//! Parses and validates Docker's `com.docker.network.…` driver options for local bridge networks.
 //!
-//! Read by the store, by plan and by resolve from the definition, which keeps them as they were given. Invariant: none is passed
-//! over, as it may be one that was to keep something out: what is not heeded is refused when the network is made.
+//! The store, plan and resolve read them from the definition, which stores them verbatim. Invariant: no option is
+//! ignored, since it may be meant to block traffic. Unsupported options are rejected when the network is created.
 
 use crate::model::names::LINK_NAME_MAX;
 use crate::model::names::MTU;
@@ -43,7 +43,7 @@ pub(crate) enum GatewayMode {
     /// By the host's addresses.
     #[default]
     Nat,
-    /// The same, and who has a way to the containers' own addresses reaches all of their ports.
+    /// Like `Nat`, but any peer with a route to the containers' own addresses reaches all of their ports.
     Unprotected,
     /// By the containers' own addresses, at their published ports.
     Routed,
@@ -102,7 +102,7 @@ pub(crate) fn interface_prefix(network: Option<&NetworkDefinition>) -> &str {
     network.and_then(|network| network.options.get(PREFIX)).map_or(PREFIX_DEFAULT, String::as_str)
 }
 
-/// Refuses what could not be heeded.
+/// Rejects options that are invalid or unsupported.
 pub(crate) fn check(spec: &NetworkSpec) -> Result<()> {
     let dockers = spec.options.iter().filter(|(option, _)| option.starts_with(DOCKERS));
     for (option, value) in dockers {
@@ -123,15 +123,22 @@ fn objection(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static s
         // These are looked at where they are used.
         MTU | BRIDGE_NAME => return None,
         ICC | MASQUERADE | INHIBIT => (truth(value).is_some(), "is neither true nor false"),
-        BINDING | SOURCE_IPV4 => (value.parse::<Ipv4Addr>().is_ok(), "is no IPv4 address"),
-        SOURCE_IPV6 => (value.parse::<Ipv6Addr>().is_ok(), "is no IPv6 address"),
-        TRUSTED => (value.split(':').all(|link| is_link_name(link, LINK_NAME_MAX)), "names no links"),
-        PREFIX => (is_link_name(value, PREFIX_MAX), "begins no name of a link: at most 12 characters, without spaces"),
+        BINDING | SOURCE_IPV4 => (value.parse::<Ipv4Addr>().is_ok(), "is not an IPv4 address"),
+        SOURCE_IPV6 => (value.parse::<Ipv6Addr>().is_ok(), "is not an IPv6 address"),
+        TRUSTED => (
+            value.split(':').all(|link| is_link_name(link, LINK_NAME_MAX)),
+            "is not a colon-separated list of interface names",
+        ),
+        PREFIX => (
+            is_link_name(value, PREFIX_MAX),
+            "is not a valid interface name prefix: at most 12 characters, \
+                         without spaces",
+        ),
         MODE_IPV4 | MODE_IPV6 => match GatewayMode::read(value) {
-            Some(GatewayMode::Isolated) => (spec.internal, "is for networks that are made with --internal"),
-            mode => (mode.is_some(), "is none of nat, nat-unprotected, routed and isolated"),
+            Some(GatewayMode::Isolated) => (spec.internal, "requires a network created with --internal"),
+            mode => (mode.is_some(), "must be nat, nat-unprotected, routed or isolated"),
         },
-        // What docker notes of its own accord.
+        // Options that Docker sets by itself.
         "com.docker.network.bridge.default_bridge" => (truth(value) == Some(false), "is not supported"),
         "com.docker.network.enable_ipv4" => (truth(value) == Some(!spec.ipv6_only), "is not supported: use --ipv4"),
         "com.docker.network.enable_ipv6" => (truth(value) == Some(spec.ipv6.is_some()), "is not supported: use --ipv6"),
@@ -146,15 +153,18 @@ fn objection(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static s
     };
     match holds {
         false => Some(otherwise),
-        true => (needs_machine && is_network_closed()).then_some("is about links of this machine: run skep as root"),
+        true => {
+            (needs_machine && is_network_closed()).then_some("needs access to the host's interfaces: run skep as root")
+        }
     }
 }
 
-/// A bridge's name that the user chose. What is there already is somebody else's, and would go with the network.
+/// Validates a bridge name chosen by the user. An existing link is rejected: skep does not own it, and would delete it
+/// with the network.
 pub(crate) fn own_bridge(name: &str, network: &str) -> Result<String> {
     let reason = match is_link_name(name, LINK_NAME_MAX) {
-        false => "is no name for a link: at most 15 characters, without spaces and any of / : %",
-        true if crate::kernel::host_links::host_link(name)?.is_some() => "is there already",
+        false => "is not a valid interface name: at most 15 characters, without spaces and any of / : %",
+        true if crate::kernel::host_links::host_link(name)?.is_some() => "already exists",
         true => return Ok(name.to_owned()),
     };
     Err(Error::InvalidOption { network: network.to_owned(), reason: format!("bridge {name} {reason}") })
@@ -168,7 +178,7 @@ fn truth(value: &str) -> Option<bool> {
     }
 }
 
-/// Whether something is on that is so unless the option says otherwise.
+/// The value of a boolean option that defaults to true.
 pub(crate) fn is_on(spec: &NetworkSpec, option: &str) -> bool {
     spec.options.get(option).and_then(|value| truth(value)).unwrap_or(true)
 }

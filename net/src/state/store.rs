@@ -82,7 +82,7 @@ impl NetworkSpec {
 #[derive(Debug, Clone)]
 pub struct NetworkStore {
     directory: PathBuf,
-    /// Where subnets are taken from that nobody has named.
+    /// Pools from which subnets are allocated when none is specified.
     pub(crate) pools: Arc<[Pool]>,
 }
 
@@ -129,7 +129,7 @@ impl NetworkStore {
             _ => define(spec, None, &existing, &self.pools)?,
         };
         if definition.name == names::GATEWAY_BRIDGE && definition.ipv6_only {
-            let reason = "overlays lead out over it by IPv4: leave out --ipv4=false".to_owned();
+            let reason = "overlay networks use it for outbound IPv4 traffic: leave out --ipv4=false".to_owned();
             return Err(Error::InvalidOption { network: definition.name, reason });
         }
         self.write(&definition)?;
@@ -257,7 +257,7 @@ fn parent(spec: &NetworkSpec) -> Result<Option<Parent>> {
     let refused = |reason| Error::InvalidOption { network: spec.name.clone(), reason };
     let parent = Parent::read(spec.driver, &spec.options).map_err(refused)?;
     if parent.is_some() && is_network_closed() {
-        let reason = "an ordinary user has no link of this machine: choose the driver bridge, or run skep as root";
+        let reason = "a rootless user cannot use the host's interfaces: choose the driver bridge, or run skep as root";
         return Err(refused(reason.to_owned()));
     }
     Ok(parent)
@@ -360,7 +360,10 @@ fn ipv4(
     let stray =
         spec.reserved.iter().find(|(_, address)| !ipam::is_host_address(&subnet, **address) || **address == gateway);
     if let Some((name, address)) = stray {
-        return Err(unfit(format!("the auxiliary address {name}={address} is none of the others of {subnet}")));
+        return Err(unfit(format!(
+            "the auxiliary address {name}={address} must be a host address in {subnet} other \
+                         than the gateway"
+        )));
     }
     Ok((subnet, gateway))
 }
@@ -369,7 +372,7 @@ fn ipv4(
 fn ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
     let unfit = |reason: String| Error::InvalidSubnet { network: network.to_owned(), reason };
     if !sysctl::has_ipv6() {
-        return Err(unfit("this machine's kernel has IPv6 switched off".to_owned()));
+        return Err(unfit("IPv6 is disabled in this host's kernel".to_owned()));
     }
     let subnet_of = |network: &NetworkDefinition| network.ipv6.as_ref().and_then(|pool| pool.subnet);
     let taken: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
@@ -387,7 +390,7 @@ fn ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Res
 /// What others are to be made from, as it was given.
 fn settings(spec: &NetworkSpec) -> Result<NetworkDefinition> {
     if spec.config_from.is_some() {
-        let reason = "settings for others cannot be taken from others themselves".to_owned();
+        let reason = "--config-only cannot be combined with --config-from".to_owned();
         return Err(Error::InvalidOption { network: spec.name.clone(), reason });
     }
     Ok(NetworkDefinition {
@@ -410,15 +413,18 @@ fn with_settings(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<N
     let Some(source) = &spec.config_from else { return Ok(spec.clone()) };
     let unfit = |reason: String| Err(Error::InvalidOption { network: spec.name.clone(), reason });
     if spec.subnet.is_some() || spec.ipv6.is_some() || !spec.options.is_empty() || spec.internal {
-        return unfit(format!("it has the settings of {source}: leave out its own"));
+        return unfit(format!("it takes its settings from {source}: leave out its own subnet and options"));
     }
     let Some(found) = by_id_or_name(existing, source) else {
         return unfit(format!(
-            "there is no network {source} here to take the settings from: make one with --config-only"
+            "there is no network {source} here to take the settings from: create one with --config-only"
         ));
     };
     if !found.config_only {
-        return unfit(format!("network {source} is one itself: settings are taken from one made with --config-only"));
+        return unfit(format!(
+            "network {source} is not a configuration network: --config-from needs one created with \
+                         --config-only"
+        ));
     }
     Ok(NetworkSpec {
         subnet: found.subnet,
@@ -434,8 +440,8 @@ fn with_settings(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<N
     })
 }
 
-/// The VLAN that a network's parent is, if it is there for networks only, and the octets of a packet on it: links of containers
-/// can have no more.
+/// Returns the VLAN that a network's parent is, if it exists only for networks, and the parent's MTU, which limits that
+/// of the containers' links.
 fn under(parent: &str, network: &str, existing: &[&NetworkDefinition]) -> Result<(Option<Vlan>, Option<u32>)> {
     let is_parent = |network: &&&NetworkDefinition| network.parent.as_ref().is_some_and(|other| other.link == parent);
     let known = existing.iter().find(is_parent).and_then(|network| network.vlan.clone());
@@ -447,7 +453,7 @@ fn under(parent: &str, network: &str, existing: &[&NetworkDefinition]) -> Result
     {
         return Ok((Some(vlan), Some(link.mtu)));
     }
-    let reason = format!("its parent {parent} is no link of this machine");
+    let reason = format!("its parent {parent} is not an interface of this host");
     Err(Error::InvalidOption { network: network.to_owned(), reason })
 }
 
@@ -463,16 +469,16 @@ fn free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[P
     found.ok_or(Error::PoolExhausted)
 }
 
-/// What this machine reaches or is itself. A route of the very bridge is not in the way: a bridge outlives the loss of its
-/// definition. Two halves of everything are a default route, as tunnels set it.
+/// The host's routes and addresses. Routes of `bridge` itself do not conflict: a bridge outlives the loss of its
+/// definition. Two /1 routes count as a default route, as VPNs set them.
 fn reached(bridge: Option<&str>) -> Result<Vec<HostRoute>> {
     let mut routes = crate::kernel::host_links::host_routes()?;
     routes.retain(|route| bridge != Some(route.device.as_str()) && route.destination.prefix_len() > 1);
     Ok(routes)
 }
 
-/// Behind a bridge with the same addresses, this machine would lose what it reaches elsewhere. A part of what is far away may
-/// be free: a tunnel often leads to all addresses of a kind.
+/// Rejects a subnet whose bridge would shadow a route of the host. Part of a remote range may be free: a VPN often
+/// routes a whole private range.
 fn check_reached(subnet: &Ipv4Net, bridge: &str) -> Result<()> {
     let is_lost = |route: &HostRoute| {
         subnet.contains(&route.destination) || route.is_near && ipam::overlap(subnet, &route.destination)

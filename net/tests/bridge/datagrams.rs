@@ -1,4 +1,4 @@
-//! Who sends over UDP all the while that ports are published and containers change their networks.
+//! Tests of continuous UDP flows while ports are published and containers change networks.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;

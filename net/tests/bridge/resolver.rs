@@ -1,4 +1,4 @@
-//! 127.0.0.11:53 leads to the ports at which a container's names are answered.
+//! Tests of the redirect from 127.0.0.11:53 to the ports of a container's embedded DNS server.
 
 use std::fs::File;
 use std::io::Read;

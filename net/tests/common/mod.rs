@@ -1,4 +1,4 @@
-//! A host of its own for every test: a thread in a fresh network and mount namespace.
+//! Test harness: each test gets its own host, a thread in a fresh network and mount namespace.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, dead_code)]
 

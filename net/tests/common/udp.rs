@@ -1,4 +1,4 @@
-//! Senders over UDP who keep their ports, and servers that answer them.
+//! Test helpers: UDP senders with a fixed source port, and servers that reply to them.
 
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What it takes to get from one intent to the next.
+//! Tests of the operations needed to get from one intent to the next.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

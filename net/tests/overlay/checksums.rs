@@ -1,4 +1,4 @@
-//! Network cards that spoil the checksums of what is in a tunnel.
+//! Tests with network cards whose checksum offload corrupts tunnelled packets.
 
 use skep_net::Net;
 

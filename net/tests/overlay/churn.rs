@@ -1,4 +1,4 @@
-//! Clients that come without a pause, and take their ports again.
+//! Tests with clients that connect continuously and reuse their source ports.
 
 use std::io::{self, ErrorKind, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! Senders over UDP, who never begin anew: whatever changes, what they send from the same port goes where the intent says.
+//! Tests of long-lived UDP flows: after any change, datagrams from the same source port go where the intent specifies.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 

@@ -1,4 +1,4 @@
-//! What a container can do to others on an overlay.
+//! Anti-spoofing tests: what a container can do to others on an overlay.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Idle connections: they outlast changes of their service, or have a time-out of its own.
+//! Tests of idle connections: they survive changes of their service, or expire by its idle timeout.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};

@@ -1,4 +1,4 @@
-//! The same over IPv6.
+//! Tests of overlays, virtual addresses and the routing mesh over IPv6.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;

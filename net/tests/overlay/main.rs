@@ -646,7 +646,7 @@ fn a_node_that_contradicts_itself_is_refused() {
     on_a_host(|| {
         let wanted = NodeIntent { data_path_port: 0, ..NodeIntent::new("here", Ipv4Addr::LOCALHOST) };
         let refused = Machine::new().net.apply_node(&wanted).unwrap_err().to_string();
-        assert!(refused.contains("0 is no port for VXLAN traffic"), "{refused}");
+        assert!(refused.contains("0 is not a valid VXLAN port"), "{refused}");
     });
 }
 

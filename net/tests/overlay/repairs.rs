@@ -1,4 +1,4 @@
-//! What others change in the kernel is put right when the same is applied again.
+//! Tests that applying the same intent again repairs outside changes to the kernel's state.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};

@@ -1,4 +1,5 @@
-//! What is longer than some link on its way takes: the wire has 1400 octets, the overlays 1350, the tasks' own ways out 1500.
+//! MTU tests with packets too large for a link on their path: the underlay has 1400 octets, the overlays 1350, the
+//! tasks' gateway links 1500.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};

@@ -1,4 +1,4 @@
-//! A network with several subnets.
+//! Tests of an overlay with several subnets.
 
 use std::net::Ipv4Addr;
 

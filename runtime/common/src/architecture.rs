@@ -1,6 +1,6 @@
-//! Processors' architectures: kernels, compilers and images call them differently; Go's names are docker's.
+//! Normalises CPU architecture names. Kernels, compilers and images use different ones; Docker uses Go's.
 
-/// Go's name of an architecture that anybody else may have named; what is unknown stays as it is.
+/// Go's name for an architecture; an unknown name is returned unchanged.
 pub fn architecture(name: &str) -> &str {
     match name {
         "x86_64" | "x86-64" => "amd64",

@@ -1,5 +1,4 @@
-//! As much of D-Bus as it takes to ask systemd or firewalld for something: one call after the other, over a connection of one's
-//! own.
+//! A minimal D-Bus client for systemd and firewalld: sequential method calls over a dedicated connection.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -12,7 +11,7 @@ use nix::unistd::geteuid;
 /// Where the machine's bus listens, which is not on every machine.
 const BUS: &str = "/run/dbus/system_bus_socket";
 
-/// Longer answers than this are none.
+/// Longer replies are rejected.
 const ANSWER_LEN_MAX: usize = 1 << 20;
 
 /// Kinds of messages.
@@ -20,7 +19,7 @@ const CALL: u8 = 1;
 const RETURN: u8 = 2;
 const ERROR: u8 = 3;
 
-/// Whom a call is for.
+/// The destination of a call.
 #[derive(Debug)]
 pub struct Object {
     /// The program's name on the bus.
@@ -34,12 +33,12 @@ pub struct Object {
 const DAEMON: Object =
     Object { name: "org.freedesktop.DBus", path: "/org/freedesktop/DBus", interface: "org.freedesktop.DBus" };
 
-/// Why a call was in vain.
+/// Why a call failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// Nobody has answered.
+    /// No reply arrived.
     Silence(io::Error),
-    /// The answer was no.
+    /// The reply was an error.
     Refused {
         /// Holds the name of the kind of error.
         head: String,
@@ -81,7 +80,7 @@ pub enum Value {
 /// A property of a unit.
 pub type Property = (&'static str, Value);
 
-/// What is put on the wire. Everything is aligned, from the beginning on.
+/// A message in wire format. Values are aligned relative to its start.
 #[derive(Debug, Default)]
 pub struct Text(Vec<u8>);
 
@@ -141,7 +140,7 @@ impl Text {
         });
     }
 
-    /// An array of structures without any.
+    /// Writes an empty array of structures.
     pub fn nothing(&mut self) {
         self.array(8, |_| {});
     }
@@ -200,15 +199,15 @@ impl Bus {
         Ok(bus)
     }
 
-    /// Connects to a program that listens by itself. `user` is who calls, as that program knows him.
+    /// Connects directly to a peer's socket. `user` is the caller's uid as the peer sees it.
     ///
     /// # Errors
-    /// Nobody listens there, or not to this user.
+    /// Nothing listens on the socket, or the peer rejects this user.
     pub fn connect_to(socket: &Path, user: u32, patience: Duration) -> io::Result<Self> {
         Self::greet(UnixStream::connect(socket)?, user, patience)
     }
 
-    /// Says who calls. The kernel vouches for it.
+    /// Authenticates with `AUTH EXTERNAL`; the kernel vouches for the uid.
     fn greet(mut stream: UnixStream, user: u32, patience: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(patience))?;
         let user: String = user.to_string().bytes().map(|digit| format!("{digit:02x}")).collect();
@@ -247,7 +246,7 @@ impl Bus {
             match head[1] {
                 RETURN => return Ok(()),
                 ERROR => return Err(refusal(fields, body)),
-                // What the bus tells everybody.
+                // Ignore broadcast signals.
                 _ => {}
             }
         }

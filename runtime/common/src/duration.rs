@@ -15,7 +15,7 @@ pub fn nanoseconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// The duration that so many nanoseconds are, where they are any.
+/// Converts nanoseconds to a duration; `None` unless positive.
 pub fn given(nanoseconds: i64) -> Option<Duration> {
     (nanoseconds > 0).then(|| Duration::from_nanos(nanoseconds.unsigned_abs()))
 }

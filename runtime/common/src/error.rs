@@ -1,8 +1,9 @@
-//! What kinds of failure there are, whoever failed: what a caller may branch on, and what crosses the wire.
+//! Error kinds shared by all crates: callers branch on them, and they are sent between nodes.
 
 use std::fmt;
 
-/// How the error of a task ends that has ended with its machine. Managers know it by these words, also from nodes of other releases.
+/// The end of the error message of a task that died with its host. Managers match this text, also from nodes of other
+/// releases.
 pub const MACHINE_WENT_DOWN: &str = "stopped: its machine went down";
 
 /// The same for a task that its shim has stopped because its lease was not renewed.
@@ -19,7 +20,7 @@ pub enum ErrorKind {
     OutOfSequence,
     /// Others use the object.
     InUse,
-    /// The request says something that cannot be.
+    /// The request is invalid.
     BadArgument,
     /// Only a manager answers this, and this node is none.
     NotAManager,
@@ -27,7 +28,7 @@ pub enum ErrorKind {
     NotInSwarm,
     /// The managers cannot agree: too few are reachable, or none leads now.
     NoQuorum,
-    /// The caller has not said who it is, or is not believed.
+    /// The caller gave no credentials, or invalid ones.
     Unauthenticated,
     /// The caller may not do this.
     Forbidden,
@@ -35,7 +36,7 @@ pub enum ErrorKind {
     NotSupported,
     /// It did not end in time.
     Timeout,
-    /// Somebody who has to help is not there now: a registry, an agent, a shim.
+    /// A required component is unavailable: a registry, an agent, a shim.
     Unavailable,
     /// Everything else: the machine's or skep's own fault.
     Internal,

@@ -1,4 +1,4 @@
-//! How to find out whether a container works: of images and of containers.
+//! The health check configuration of images and containers.
 
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -1,4 +1,4 @@
-//! Times and sizes for people, in docker's words (github.com/docker/go-units).
+//! Formats and parses human-readable durations and sizes as Docker does (github.com/docker/go-units).
 //!
 //! Not `humantime`, `jiff` or `bytesize`: the words and the rounding are docker's, byte for byte, and theirs differ.
 

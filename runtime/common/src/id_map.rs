@@ -1,7 +1,7 @@
-//! Which of the machine's users and groups this process knows: all of them, or those of a user namespace.
+//! The uid and gid maps of this process: all ids of the host, or those of a user namespace.
 //!
-//! Where an ordinary user is root, it is in such a namespace. The machine's files, devices, limits and networks stay closed to
-//! him there.
+//! In rootless mode the user is root only in such a namespace, and has no privileges over the host's files, devices,
+//! limits and networks.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

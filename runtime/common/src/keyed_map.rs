@@ -1,7 +1,8 @@
-//! Many things, each known by a key, of which few are others from one moment to the next.
+//! A persistent ordered set of keyed items, with cheap clones and diffs.
 //!
-//! Used for who is on a node's networks, all the way from the managers' word to the kernel. Invariant: a copy shares everything with
-//! its original, so that making it, changing it and finding out what has changed cost what changes, and not what is there.
+//! Used for the endpoints and services on a node's networks, from the managers' messages to the kernel. Invariant: a
+//! clone shares all structure with its original, so cloning, modifying and diffing cost in proportion to the change,
+//! not to the size.
 
 use std::fmt;
 use std::ops::RangeBounds;
@@ -11,7 +12,7 @@ use imbl::ordmap::{self, DiffItem, OrdMap};
 use imbl::shared_ptr::DefaultSharedPtr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Something that is told from others of its kind by a part of it.
+/// An item that is identified by a key.
 pub trait Keyed: Eq {
     /// That part.
     type Key: Ord + Clone;

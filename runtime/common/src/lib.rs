@@ -1,4 +1,4 @@
-//! The ground floor of skep: what every other crate stands on, and what must exist once only.
+//! Utilities shared by all of skep's crates.
 //!
 //! Used by all crates; uses none of them. Nothing here knows of containers, networks or swarms as such: it is files,
 //! names, the system's text formats, and docker's rules and words for values.

@@ -1,4 +1,4 @@
-//! What limits of memory and processors docker's engine allows, in its words.
+//! Validates memory and CPU limits with Docker's rules and error messages.
 //!
 //! In all of them 0 and nothing are the same: no limit. Pure, but for [`online`].
 
@@ -103,7 +103,7 @@ pub fn check_swap(memory: Option<i64>, memory_and_swap: Option<i64>) -> Result<(
     }
 }
 
-/// Refuses what is no readiness to swap, in percent.
+/// Rejects a swappiness outside 0 to 100.
 ///
 /// # Errors
 /// [`LimitError::Swappiness`].

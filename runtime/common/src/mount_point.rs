@@ -1,4 +1,4 @@
-//! Where in a container something is mounted, and when two mounts meet.
+//! Normalises mount targets in a container and detects duplicates.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What may be the name of something, and the ids of things.
+//! Validates object names, and generates and shortens ids.
 //!
 //! The rules are docker's. The restricted names are safe as file names: they are never empty, `.` or `..`, and hold no
 //! slash.
@@ -110,7 +110,7 @@ pub fn is_cdi_device(text: &str) -> bool {
     [vendor, class].into_iter().all(|part| begins(part) && is_of(part, &[])) && is_name
 }
 
-/// 64 hexadecimal digits nobody else has.
+/// A random id of 64 hexadecimal digits.
 pub fn random_id() -> String {
     loop {
         let bytes: [u8; ID_LENGTH / 2] = rand::random();

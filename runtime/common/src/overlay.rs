@@ -1,5 +1,4 @@
-//! How overlayfs marks directories that hide those below them: whoever unpacks layers has to know it as well as whoever mounts
-//! them.
+//! The extended attribute by which overlayfs marks opaque directories. Layer unpacking and mounting must agree on it.
 
 use crate::id_map::in_user_namespace;
 

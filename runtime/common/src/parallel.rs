@@ -1,4 +1,4 @@
-//! Work that mostly waits, done to several things at once.
+//! Runs blocking work on several items in parallel, with a bounded number of threads.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +26,7 @@ pub fn each<T: Sync, R: Send>(items: &[T], most: usize, work: impl Fn(&T) -> R +
             let own = sender.clone();
             let thread = thread::Builder::new().name("at-once".to_owned());
             if thread.spawn_scoped(scope, move || go_on(&own)).is_err() {
-                // The machine has no more: those that there are do all of it, or this one.
+                // No more threads can be spawned: the existing ones do all the work, or this one does.
                 if begun == 0 {
                     go_on(&sender);
                 }

@@ -1,4 +1,4 @@
-//! What /proc tells about processes, the machine and the boot. See proc(5).
+//! Reads process, host and boot information from /proc. See proc(5).
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -107,7 +107,7 @@ pub fn processor_count() -> usize {
     text.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1)
 }
 
-/// How many quarters of this machine's processors were wanted on average in the last minute.
+/// The one-minute load average per CPU, in quarters.
 pub fn busy_quarters() -> u32 {
     quarters(&fs::read_to_string("/proc/loadavg").unwrap_or_default(), processor_count())
 }
@@ -145,7 +145,7 @@ pub fn boot_id() -> String {
     }
     match fs::read_to_string("/proc/sys/kernel/random/boot_id") {
         Ok(text) => KNOWN.get_or_init(|| text.trim().to_owned()).clone(),
-        // Perhaps there was no descriptor left: the next one who asks may have more luck.
+        // Not cached: the cause may be temporary, such as running out of descriptors.
         Err(_) => String::new(),
     }
 }

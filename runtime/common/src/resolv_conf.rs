@@ -1,7 +1,7 @@
-//! resolv.conf(5): which name servers are asked, and for which names.
+//! Parses resolv.conf(5): name servers, search domains and options.
 //!
-//! Read by everybody who asks or forwards questions, and by whoever writes a container's own. Lenient as the C
-//! libraries are: what is not understood is skipped.
+//! Used by the code that sends or forwards DNS queries, and to write a container's own file. Lenient like the C
+//! libraries: unknown content is skipped.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};

@@ -1,4 +1,4 @@
-//! The words of a command that is written as one text, as a shell would take it apart.
+//! Splits a command line into arguments, following shell quoting rules.
 
 /// The words.
 ///

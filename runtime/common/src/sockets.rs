@@ -1,4 +1,4 @@
-//! Who listens and who is connected in a network namespace, as /proc/net/tcp and its kin list it
+//! Lists the listening and connected sockets of a network namespace, from /proc/net/tcp and related files
 //! (Documentation/networking/proc_net_tcp.rst).
 
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ struct Socket {
 }
 
 impl Socket {
-    /// Whether a client may still be waiting for something: also one that has said all, or whose server has.
+    /// Whether a client may still be waiting for data, including on a half-closed connection.
     fn is_under_way(&self) -> bool {
         match self.state {
             SYN_RECEIVED | ESTABLISHED | CLOSE_WAIT => true,
@@ -61,8 +61,8 @@ fn parse(text: &str) -> impl Iterator<Item = Socket> {
     text.lines().skip(1).filter_map(parse_line)
 }
 
-/// A table of /proc/net/sctp (net/sctp/proc.c): `eps` has who listens, and `assocs` who is connected. An association that was ended
-/// stays there until its server has taken it, but is in the state `SCTP_STATE_CLOSED`.
+/// Parses a table of /proc/net/sctp (net/sctp/proc.c): `eps` lists listeners and `assocs` associations. A terminated
+/// association stays listed until its server accepts it, in the state `SCTP_STATE_CLOSED`.
 fn parse_sctp(text: &str, state: u8) -> Vec<Socket> {
     let column = |name| text.lines().next()?.split_ascii_whitespace().position(|title| title == name);
     let socket = |line: &str| {
@@ -124,7 +124,7 @@ fn listeners(protocol: PortProtocol) -> Vec<Socket> {
     let mut found = Vec::new();
     for file in files.iter().filter_map(|name| File::open(format!("/proc/thread-self/net/{name}")).ok()) {
         let lines = BufReader::new(file).lines().map_while(Result::ok).skip(1);
-        // Of TCP, who listens comes first: a busy machine's connections are not read.
+        // For TCP, listeners come first, so a busy host's connections are not read.
         let sockets = lines.filter_map(|line| parse_line(&line));
         let sockets = sockets.take_while(|socket| protocol != PortProtocol::Tcp || socket.state == LISTENING);
         found.extend(sockets.filter(|socket| socket.state == taking));
@@ -132,7 +132,7 @@ fn listeners(protocol: PortProtocol) -> Vec<Socket> {
     found
 }
 
-/// Whether one of them is there; `on_loopback`: or one that hears this machine alone.
+/// Whether a socket listens on the port; with `on_loopback`, loopback-only listeners count too.
 pub fn is_listened_on(port: u16, protocol: PortProtocol, on_loopback: bool) -> bool {
     listeners(protocol).iter().any(|socket| socket.port == port && (on_loopback || !socket.on_loopback))
 }

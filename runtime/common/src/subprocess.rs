@@ -1,10 +1,10 @@
-//! Other programs that are waited for, but not for ever.
+//! Waits for a child process with a timeout.
 
 use std::io;
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
-/// How often a program is looked after that may only take so long.
+/// How often the child is polled.
 const LOOK: Duration = Duration::from_millis(5);
 
 /// How a program ended; `None` where it was killed because its time was over.

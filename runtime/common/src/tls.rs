@@ -1,4 +1,4 @@
-//! The one place where a TLS peer is believed without proof.
+//! The only TLS verifier that skips certificate validation.
 //!
 //! Used where something else vouches for what comes over the connection, or a user said that nothing has to: a root
 //! certificate that is compared with a digest afterwards, a registry that is marked insecure.
@@ -10,8 +10,8 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// Believes every certificate, whoever signed it, for whatever name and time. That the server has the certificate's key
-/// is checked all the same.
+/// Accepts any certificate, whatever its issuer, name and validity period. Still verifies that the server holds the
+/// certificate's key.
 #[derive(Debug)]
 pub struct AnyServer(Arc<CryptoProvider>);
 

@@ -1,4 +1,4 @@
-//! Which devices the files of this machine name.
+//! Loads the host's CDI spec files and indexes their devices by name.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -25,7 +25,7 @@ struct Found {
     /// Which of the file's devices it is.
     index: usize,
     path: PathBuf,
-    /// Another file of the same directory names it, too: it is nobody's then.
+    /// Another file in the same directory defines the same name, which makes it unusable.
     is_disputed: bool,
 }
 
@@ -79,9 +79,9 @@ impl Devices {
             match self.found.get_mut(&name) {
                 Some(other) if other.path.parent() == Some(directory) => {
                     other.is_disputed = true;
-                    self.problems.push(format!("{} and {} both name {name}", other.path.display(), path.display()));
+                    self.problems.push(format!("{} and {} both define {name}", other.path.display(), path.display()));
                 }
-                // One that counts more.
+                // Already defined in a directory of higher priority.
                 Some(_) => {}
                 None => {
                     let found = Found { spec: Arc::clone(&spec), index, path: path.to_owned(), is_disputed: false };
@@ -171,11 +171,11 @@ mod tests {
             ("{".to_owned(), "did not find"),
             (bad(&bomb), "repetition limit exceeded"),
             (unknown, "unknown field `more`"),
-            (spec("a", "").replace("0.6.0", "9.0.0"), "version \"9.0.0\" is none that skep knows"),
+            (spec("a", "").replace("0.6.0", "9.0.0"), "version \"9.0.0\" is not supported"),
             (spec("7", "").replace("0.6.0", "0.4.0"), "needs at least version 0.5.0, and not 0.4.0"),
             (spec("../a", ""), "is not the name of a device"),
-            (spec("a}, {name: a", ""), "x.com/gpu=a is there more than once"),
-            (spec("a", "").replace("{name: a}", ""), "there is no device in it"),
+            (spec("a}, {name: a", ""), "x.com/gpu=a is defined more than once"),
+            (spec("a", "").replace("{name: a}", ""), "it defines no devices"),
             (bad("env: [=x]"), "invalid environment variable \"=x\""),
             (bad("deviceNodes: [{path: /dev/a, permissions: x}]"), "invalid permissions \"x\""),
             (bad("deviceNodes: [{path: /dev/a, type: d}]"), "invalid type \"d\""),

@@ -1,4 +1,4 @@
-//! What a device's file says, added to a container.
+//! Applies the edits of CDI devices (environment, device nodes, mounts, hooks) to a container.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::kernel::{Device, DeviceNode, Hook, HookStage, KernelConfig, Mount, MountKind, Propagation, device_node};
 
-/// So many files that cannot be used are told of when a device is not found.
+/// How many unusable spec files are reported when a device is not found.
 const PROBLEMS_TOLD: usize = 3;
 
 /// Gives a container the devices that are asked for.
@@ -73,7 +73,7 @@ fn add(container: &mut KernelConfig, edits: &Edits) -> Result<(), String> {
     Ok(())
 }
 
-/// What a file leaves out, the host's own node says.
+/// Fields that the spec omits are taken from the host's device node.
 fn node(wanted: &spec::DeviceNode) -> Result<DeviceNode, String> {
     let source = wanted.host_path.clone().unwrap_or_else(|| PathBuf::from(&wanted.path));
     let kind = match wanted.kind.as_str() {

@@ -1,4 +1,4 @@
-//! What is asked of the machine's devices, as docker has it, and which names that means.
+//! Docker's device requests (`--gpus`, CDI names): validation, and resolution to CDI device names.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use skep_common::names;
 use super::Devices;
 use crate::error::{Error, Result};
 
-/// Whose graphics cards are meant when nobody says: the first of whom there are any.
+/// GPU kinds to try when no driver is specified: the first that has devices is used.
 const GPUS: [&str; 2] = ["nvidia.com/gpu", "amd.com/gpu"];
 /// What a request for a graphics card says that it has to be able to do.
 pub const GPU_CAPABILITIES: [&str; 8] =
@@ -36,7 +36,7 @@ impl DeviceRequest {
         Self { driver: "cdi".to_owned(), ids, ..Self::default() }
     }
 
-    /// Refuses what no machine could give.
+    /// Rejects requests that no host could satisfy.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`].
@@ -73,7 +73,7 @@ impl DeviceRequest {
         let ids = match self.count {
             0 => self.ids.clone(),
             ..0 => vec!["all".to_owned()],
-            // More than anybody has: the first that is missing is named.
+            // Capped above what any host has; the first missing device is reported.
             1.. => (0..self.count.min(1024)).map(|number| number.to_string()).collect(),
         };
         let is_there = |kind: &&str| devices.names().any(|name| name.split('=').next() == Some(*kind));
@@ -82,7 +82,7 @@ impl DeviceRequest {
         let full = |id: String| match (id.contains('='), kind) {
             (true, _) => Ok(id),
             (false, Some(kind)) => Ok(format!("{kind}={id}")),
-            (false, None) => Err(self.impossible(": no file of the Container Device Interface names a graphics card")),
+            (false, None) => Err(self.impossible(": no CDI spec file defines a GPU")),
         };
         ids.into_iter().map(full).collect()
     }

@@ -1,4 +1,4 @@
-//! One file of the Container Device Interface: its words, and what has to be true of them. Pure.
+//! The schema and validation of a Container Device Interface (CDI) spec file. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -112,7 +112,7 @@ fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> 
     })
 }
 
-/// What is there without a value is as if it were not there.
+/// Treats null as the default value.
 fn or_nothing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Edits, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
@@ -137,7 +137,7 @@ impl Spec {
             ));
         }
         if self.devices.is_empty() {
-            return Err("there is no device in it".to_owned());
+            return Err("it defines no devices".to_owned());
         }
         let mut seen = BTreeSet::new();
         for device in &self.devices {
@@ -146,7 +146,7 @@ impl Spec {
                 return Err(format!("{name:?} is not the name of a device, as vendor.com/class=name"));
             }
             if !seen.insert(&device.name) {
-                return Err(format!("{name} is there more than once"));
+                return Err(format!("{name} is defined more than once"));
             }
         }
         self.edits().try_for_each(Edits::check)
@@ -159,7 +159,7 @@ impl Spec {
     fn version(&self) -> Result<Version, String> {
         let text = self.cdi_version.strip_prefix('v').unwrap_or(&self.cdi_version);
         let known = VERSIONS.into_iter().find(|(major, minor)| text == format!("{major}.{minor}.0"));
-        known.ok_or_else(|| format!("its version {:?} is none that skep knows (up to 1.1.0)", self.cdi_version))
+        known.ok_or_else(|| format!("its version {:?} is not supported (up to 1.1.0)", self.cdi_version))
     }
 
     /// The first version that has all that is used, and what of it is the newest.

@@ -1,7 +1,7 @@
-//! What a container has made of its image's files: for `diff`, and for the layer that `commit` makes of it.
+//! Compares a container's files with its image's: for `diff`, and for the layer that `commit` creates.
 //!
-//! Its upper directory is walked beside the image's tree. As with docker, a directory that was made anew in the place of
-//! another is one that has changed, and what it lost is said one by one; times of directories are no change.
+//! Walks the upper directory alongside the image's tree. As in Docker, a directory that was removed and recreated
+//! counts as modified, and each entry it lost is reported; directory timestamps are not changes.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::fs::File;
@@ -47,7 +47,7 @@ pub struct Change<'a> {
     pub(super) own: &'a CStr,
 }
 
-/// Tells of every change, a directory before what is in it, by name.
+/// Reports every change in name order, each directory before its contents.
 pub(super) fn compare(
     upper: &Path,
     image: &Path,
@@ -165,8 +165,8 @@ fn is_same(before: &FileStat, now: &FileStat) -> bool {
     common(before) == common(now) && (kind_of(now) == SFlag::S_IFDIR || (is_same_time && before.st_size == now.st_size))
 }
 
-/// Whether what is in two files of one kind is the same. Times do not say so: layers have whole seconds, and whoever writes
-/// a file may set them.
+/// Whether two files of the same type have equal content. Timestamps cannot tell: layers have whole seconds, and a
+/// writer can set them.
 fn has_same_content(image: &File, upper: &File, own: &CStr, status: &FileStat) -> io::Result<bool> {
     match kind_of(status) {
         SFlag::S_IFLNK => Ok(readlinkat(image, own)? == readlinkat(upper, own)?),

@@ -1,4 +1,5 @@
-//! `cp`, `export`, `diff` and `commit`: files into and out of containers, as tar archives, and what has become of them.
+//! `cp`, `export`, `diff` and `commit`: copies files into and out of containers as tar archives, and lists their
+//! changes.
 //!
 //! Called by `cli` for the containers of this machine and by the swarm's executor for those of its tasks; the other side
 //! of a copy is this machine's own files ([`pack_here`], [`unpack_here`]) or an archive on a standard stream.
@@ -39,12 +40,12 @@ const LEVELS_MAX: usize = 256;
 /// An archive is written in pieces of so many bytes: each wakes its reader.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// A pipe for an archive, with room for several pieces: who packs and who unpacks work at the same time instead of in turns.
+/// A pipe for an archive, large enough for several chunks, so that the packer and the unpacker run concurrently.
 ///
 /// # Errors
 /// If there are no descriptors left.
 pub fn archive_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
-    /// What anybody may ask for, unless `fs.pipe-max-size` was lowered (pipe(7)).
+    /// The largest size allowed without privileges, unless `fs.pipe-max-size` was lowered (pipe(7)).
     const ROOM_BYTES: i32 = 1 << 20;
     let (reader, writer) = io::pipe()?;
     // A smaller one does, too.
@@ -52,7 +53,7 @@ pub fn archive_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     Ok((reader, writer))
 }
 
-/// Whose the files are that are put into a container.
+/// The owner of files copied into a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
     /// Whose the archive says.
@@ -79,7 +80,7 @@ impl Runtime {
     /// stands for what it leads to.
     ///
     /// # Errors
-    /// [`Error::NoSuchPath`]; a file cannot be read, or nobody takes the archive.
+    /// [`Error::NoSuchPath`]; a file cannot be read, or the archive cannot be written.
     pub fn copy_out(&self, name_or_id: &str, path: &str, follow: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
         let record = self.in_files(name_or_id, path, Part::All, |root| pack::pack(root, path, follow, archive))?;
         self.journal().container(&record, "archive-path", &[]);
@@ -128,7 +129,7 @@ impl Runtime {
     /// Writes all files of a container to `archive`, without volumes and what else is mounted into it. It need not run.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`]; a file cannot be read, or nobody takes the archive.
+    /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
     pub fn export(&self, name_or_id: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
         let record = self.in_files(name_or_id, "/", Part::Own, |root| pack::pack_below(root, archive))?;
         self.journal().container(&record, "export", &[]);
@@ -153,14 +154,14 @@ impl Runtime {
     /// `pause`, it stands still meanwhile.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`]; a file cannot be read, or nobody takes the archive.
+    /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
     pub fn pack_changes(&self, name_or_id: &str, pause: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
         let mut pack = || self.beside_image(&record, |upper, image| pack::pack_changes(upper, image, archive));
         if !state.status.is_active() {
             return self.at_rest(&record.id, pack);
         }
-        // One that stands still may do so for somebody who lets it go before this is done.
+        // An already paused container may be unpaused by another caller before this finishes.
         let can_stand = matches!(state.status, Status::Running | Status::Paused);
         let held = (pause && can_stand).then(|| self.hold(&record.id)).transpose();
         // As docker: what cannot stand still is packed as it goes.
@@ -169,7 +170,7 @@ impl Runtime {
         self.was_not_removed(&record.id)
     }
 
-    /// Works on the files of a container that does not run, while nobody starts or removes it.
+    /// Works on the files of a stopped container, while it cannot be started or removed.
     fn at_rest(&self, id: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
         self.change_healed(id, || {
             // A shim that is about to go would find what it has yet to give back removed.
@@ -182,7 +183,8 @@ impl Runtime {
         })
     }
 
-    /// Files that go with their container look like files that it never had to whoever walks through them meanwhile.
+    /// Checks that the container still exists: files deleted with it during a walk would look as if they had never
+    /// existed.
     fn was_not_removed(&self, id: &str) -> Result<()> {
         self.record(id).map(drop)
     }
@@ -287,14 +289,14 @@ fn os(call: &'static str) -> impl FnOnce(nix::Error) -> Error {
 /// Writes what is at `path` of this machine to `archive`, as [`Runtime::copy_out`] does.
 ///
 /// # Errors
-/// A file cannot be read, or nobody takes the archive.
+/// A file cannot be read, or the archive cannot be written.
 pub fn pack_here(path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
     pack::pack(&Root::open(Path::new("/"))?, &absolute(path)?, follow, archive)
 }
 
-/// Puts what an archive from a container holds to `path` of this machine. With `keep_owners`, all is made as it was there;
-/// otherwise owners are the caller's, and devices are left out: a container's mode would open this machine's to everybody.
-/// Returns how many were.
+/// Unpacks an archive from a container to `path` on this host. With `keep_owners`, everything is created as it was
+/// there. Otherwise the caller owns the files and devices are skipped, since a mode chosen by the container could open
+/// a host device to all users. Returns the number of skipped devices.
 ///
 /// # Errors
 /// A file cannot be written, or the archive is none.
@@ -390,7 +392,10 @@ impl Named {
 }
 
 fn too_deep() -> io::Error {
-    io::Error::other(format!("more than {LEVELS_MAX} directories within each other: copy a part of them at a time"))
+    io::Error::other(format!(
+        "directories are nested more than {LEVELS_MAX} levels deep: copy a part of them at a \
+                         time"
+    ))
 }
 
 /// An error with the path at which it arose.

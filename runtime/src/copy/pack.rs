@@ -1,4 +1,4 @@
-//! From files to an archive.
+//! Packs files into a tar archive.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -22,7 +22,7 @@ use super::{LEVELS_MAX, Named, PIECE_BYTES, at, too_deep};
 use crate::kernel::OwnIds;
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
 
-/// What a file may do beyond its owner.
+/// The extended attribute that holds file capabilities.
 pub(super) const CAPABILITY: &str = "security.capability";
 
 /// Packs what is at `path` below `root`. All names begin with its own; where only its content is meant with `./`, and at the

@@ -1,4 +1,4 @@
-//! What is at a path, without a look into it.
+//! Stats a path in a container.
 
 use std::ffi::CString;
 use std::io;

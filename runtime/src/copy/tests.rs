@@ -1,4 +1,4 @@
-//! What arrives where, and what a hostile archive cannot do.
+//! Tests of where copied files end up, and that a malicious archive cannot escape its destination.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 use std::fs;

@@ -1,4 +1,4 @@
-//! From an archive to files.
+//! Unpacks a tar archive into files, safely even if it is malicious.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -31,7 +31,7 @@ pub enum Placement {
     Onto,
     /// Into the directory that is there.
     Within,
-    /// So, too, and a directory there gives way to what is none in the archive, and the other way round.
+    /// Like `Within`, but a directory may replace a non-directory and vice versa.
     InPlaceOf,
 }
 
@@ -258,7 +258,7 @@ impl Unpacker {
         own: &CString,
         file: Option<&File>,
     ) -> io::Result<()> {
-        let id = |id: u64| u32::try_from(id).map_err(|_| io::Error::other("its owner's number is too large"));
+        let id = |id: u64| u32::try_from(id).map_err(|_| io::Error::other("its uid or gid is too large"));
         let owner = match self.owners {
             Owners::OfArchive => Some((id(entry.header().uid()?)?, id(entry.header().gid()?)?)),
             Owners::Given(user, group) => Some((user, group)),
@@ -266,13 +266,13 @@ impl Unpacker {
         };
         if let Some((user, group)) = owner {
             let seen = self.root.ids.map_or(Some((user, group)), |ids| ids.outside((user, group)));
-            let missing = || io::Error::other(format!("the container does not have its owner {user}:{group}"));
+            let missing = || io::Error::other(format!("its owner {user}:{group} is not mapped in the container"));
             let (user, group) = seen.ok_or_else(missing)?;
             let flags = AtFlags::AT_SYMLINK_NOFOLLOW;
             fchownat(parent, own.as_c_str(), Some(Uid::from_raw(user)), Some(Gid::from_raw(group)), flags)?;
         }
         if entry.header().entry_type() != EntryType::Symlink {
-            // A program that runs as its owner does not become one that runs as whoever copies it.
+            // Drop setuid and setgid, so that a program does not run as the user who copied it.
             let allowed = if owner.is_some() { 0o7777 } else { 0o1777 };
             let mode = Mode::from_bits_truncate(entry.header().mode()? & allowed);
             match file {
@@ -294,7 +294,7 @@ impl Unpacker {
 
     /// Makes one more name for a file that was unpacked before.
     fn second_name(&self, first: &[u8], parent: &OwnedFd, own: &CString) -> io::Result<()> {
-        let missing = || io::Error::new(io::ErrorKind::InvalidData, "it is a second name of a file that is not there");
+        let missing = || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
         let mut first = self.place(steps(first)?);
         let name = CString::new(first.pop().ok_or_else(missing)?)?;
         let path = format!("{}/{}", self.directory.trim_end_matches('/'), first.join("/"));
@@ -346,8 +346,8 @@ fn make_room(
     let is_directory = kind_of(present) == SFlag::S_IFDIR;
     match (is_directory, by_directory) {
         (true, true) => return Ok(true),
-        (true, false) if !replaces => return refused("cannot overwrite a directory with what is none"),
-        (false, true) if !replaces => return refused("cannot overwrite with a directory what is none"),
+        (true, false) if !replaces => return refused("cannot overwrite a directory with a non-directory"),
+        (false, true) if !replaces => return refused("cannot overwrite a non-directory with a directory"),
         _ => {}
     }
     match remove(parent, own, is_directory, LEVELS_MAX) {
@@ -394,5 +394,5 @@ fn is_mount(parent: &OwnedFd, own: &CString) -> io::Result<bool> {
 fn mount_id(file: &OwnedFd) -> io::Result<String> {
     let told = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
     let id = told.lines().find_map(|line| line.strip_prefix("mnt_id:"));
-    id.map(|id| id.trim().to_owned()).ok_or_else(|| io::Error::other("the kernel does not tell what is mounted"))
+    id.map(|id| id.trim().to_owned()).ok_or_else(|| io::Error::other("the kernel does not report mount IDs"))
 }

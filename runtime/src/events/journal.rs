@@ -1,4 +1,4 @@
-//! Writing the journal.
+//! Appends events to the journal file and rotates it.
 //!
 //! An event is one write(2) to the end of the file, so that those of several writers never mix. It begins with a newline,
 //! too: where a full disk has cut the one before it, only that one is lost.
@@ -51,11 +51,11 @@ impl Journal {
         self.directory.join("journal.1")
     }
 
-    /// Something has happened just now. That it cannot be written down is nobody's concern.
+    /// Records an event with the current time. A write failure is only logged.
     pub fn record(&self, subject: Subject, action: &str, id: &str, attributes: BTreeMap<String, String>) {
         let event = Event { time: process::now(), subject, action: action.to_owned(), id: id.to_owned(), attributes };
         if let Err(error) = self.append(event) {
-            tracing::debug!(%error, action, id, "an event is not in the journal");
+            tracing::debug!(%error, action, id, "cannot write the event to the journal");
         }
     }
 
@@ -66,7 +66,7 @@ impl Journal {
             self.rotate();
             file = self.open()?;
             if file.metadata()?.len() >= 2 * SIZE_MAX {
-                return Err(io::Error::other("whoever is to rotate the journal does not"));
+                return Err(io::Error::other("the journal is too large and was not rotated"));
             }
         }
         match file.write(&line)? {
@@ -86,7 +86,8 @@ impl Journal {
         }
     }
 
-    /// Begins a new file, unless somebody else is about to: that one's writers go on in the old one for a moment.
+    /// Starts a new file, unless another process is already rotating; writers then use the old file for a moment
+    /// longer.
     fn rotate(&self) {
         let Ok(Some(_lock)) = FileLock::attempt(&self.directory.join("lock")) else { return };
         // It may have been done just before the lock was had.

@@ -1,4 +1,4 @@
-//! What happens on this machine, for `events`: a journal to which every command and every shim appends.
+//! The host's event journal, for `events`: every command and every shim appends to it.
 //!
 //! ```text
 //! RUN_ROOT/events/journal      one JSON object a line
@@ -6,8 +6,9 @@
 //! RUN_ROOT/events/lock         held by whoever rotates
 //! ```
 //!
-//! Called where the thing happens, once it is done and on record: a kill in between loses an event, and none is made up.
-//! **It is never in the way**: nobody waits for anybody, nothing is synced, and who cannot write goes on without a word.
+//! Events are written where they happen, after the change is done and recorded: a kill in between loses an event, and
+//! none is spurious. **The journal never blocks**: writers do not wait for each other, nothing is synced, and a failed
+//! write is ignored.
 
 mod journal;
 mod reader;
@@ -90,12 +91,12 @@ impl Journal {
         self.record(Subject::Container, action, &record.id, said);
     }
 
-    /// As [`Self::container`], for who keeps nothing of the container in memory.
+    /// As [`Self::container`], for callers that do not have the container's record in memory.
     pub(crate) fn container_at(&self, paths: &ContainerPaths, action: &str, more: &[(&str, &str)]) {
         match files::load::<ContainerRecord>(&paths.record()) {
             Ok(Some(record)) => self.container(&record, action, more),
             Ok(None) => {}
-            Err(error) => tracing::debug!(%error, action, "an event is not in the journal"),
+            Err(error) => tracing::debug!(%error, action, "cannot write the event to the journal"),
         }
     }
 
@@ -106,7 +107,7 @@ impl Journal {
         self.record(Subject::Image, action, id, said);
     }
 
-    /// What nobody used was removed; so many bytes are free again.
+    /// Records a prune and the number of bytes it reclaimed.
     pub fn pruned(&self, subject: Subject, reclaimed: u64) {
         self.record(subject, "prune", "", attributes([("reclaimed", reclaimed.to_string().as_str())]));
     }

@@ -1,4 +1,4 @@
-//! Reading the journal while it is written.
+//! Reads and follows the event journal while it is being written.
 //!
 //! Follows rotation: the file that was rotated away is read on, since a writer may have opened it before.
 
@@ -17,9 +17,9 @@ use crate::follow::{Follow, LOOK_AGAIN, Read};
 use crate::kernel::process;
 use crate::watch::Watch;
 
-/// For how long somebody may ask how a container has ended that was removed then.
+/// How long the exit code of a removed container can still be looked up.
 const LATE: SignedDuration = SignedDuration::from_secs(10);
-/// Files that somebody may still write to.
+/// How many journal files may still receive writes.
 const WRITTEN: usize = 2;
 
 /// Events, oldest first. May be dropped at any time.
@@ -48,7 +48,7 @@ struct Part {
 impl Part {
     /// Reads on to the end.
     fn read(&mut self, found: &mut Vec<Event>) -> io::Result<()> {
-        // At its end nothing is left in the buffer, and whoever waits for more needs none.
+        // At end of file the buffer is empty, so a waiting reader need not keep one.
         let mut reader = BufReader::new(&self.file);
         while reader.read_until(b'\n', &mut self.line)? > 0 {
             if !self.line.ends_with(b"\n") {
@@ -130,7 +130,7 @@ impl EventReader {
         found.retain(|event| {
             self.since.is_none_or(|since| event.time >= since) && self.until.is_none_or(|until| event.time <= until)
         });
-        // Those who wrote at the same time did not wait for each other.
+        // Concurrent writers may have appended out of order.
         found.sort_by_key(|event| event.time);
         self.ready.extend(found);
         Ok(())

@@ -1,4 +1,4 @@
-//! The journal with several writers, rotated, torn and read meanwhile.
+//! Tests of the journal with concurrent writers, rotation, torn writes and concurrent readers.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::fs::{self, File};

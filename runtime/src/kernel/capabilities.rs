@@ -1,4 +1,4 @@
-//! Capability names, and which of them this process can hand on.
+//! Linux capabilities: parses their names, and computes and sets a process's capability sets.
 
 use std::io;
 use std::str::FromStr;
@@ -11,8 +11,8 @@ pub(crate) const SYS_ADMIN: u32 = 21;
 /// Number of CAP_SYS_RESOURCE.
 pub(crate) const SYS_RESOURCE: u32 = 24;
 
-/// What it takes to become a program, whatever that one gets: CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_SETGID, CAP_SETUID, CAP_SETPCAP,
-/// CAP_SYS_NICE and CAP_SYS_RESOURCE.
+/// Capabilities that the pre-exec setup needs, whatever the program gets: CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_SETGID,
+/// CAP_SETUID, CAP_SETPCAP, CAP_SYS_NICE and CAP_SYS_RESOURCE.
 const OF_THE_WAY: [u32; 7] = [0, 1, 6, 7, 8, 23, SYS_RESOURCE];
 
 /// The sets of a process, as of capabilities(7). Bit N stands for capability N.
@@ -82,12 +82,13 @@ pub(crate) fn available(names: &[String], privileged: bool, warnings: &mut Vec<S
         }
     }
     if !missing.is_empty() {
-        warnings.push(format!("this host does not have {} itself: the container goes without", missing.join(", ")));
+        warnings.push(format!("this host does not have {} itself: the container runs without", missing.join(", ")));
     }
     Ok(set)
 }
 
-/// Lets go, for good, of all that neither the program gets nor the way to it takes. `more` is what it takes beside the usual.
+/// Permanently drops every capability that neither the program nor the pre-exec setup needs. `more` is an extra one
+/// that the setup needs.
 pub(crate) fn travel_light(program: &Sets, more: Option<u32>) -> io::Result<()> {
     let of_the_way = OF_THE_WAY.into_iter().chain(more).filter(|number| has(*number));
     let held = of_the_way.fold(program.permitted | program.inheritable, |held, number| held | 1 << number);

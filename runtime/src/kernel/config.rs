@@ -1,4 +1,4 @@
-//! What one container is, for the kernel: everything is resolved, nothing is Docker's any more.
+//! The fully resolved, low-level configuration of one container, independent of Docker's API.
 //!
 //! Written by the life cycle, read by [`super::create`], [`super::exec::spawn`] and
 //! [`super::delete`]. It is plain data: it can be stored and read back by another process.
@@ -47,7 +47,7 @@ pub struct KernelConfig {
     /// Files that are in memory only.
     #[serde(default)]
     pub memory_files: Vec<MemoryFile>,
-    /// What those hold. It is not stored with the rest: whoever makes the container brings it.
+    /// The contents of those files. Not serialised with the rest: the process that creates the container supplies them.
     #[serde(skip)]
     pub contents: Contents,
     /// Where `/dev/shm` comes from.
@@ -74,7 +74,7 @@ pub struct KernelConfig {
     /// Device nodes of the container's own, whatever the host has.
     #[serde(default)]
     pub device_nodes: Vec<DeviceNode>,
-    /// Programs of the host that have a part in making the container.
+    /// OCI hooks: host programs that run while the container is created.
     #[serde(default)]
     pub hooks: Vec<Hook>,
     /// Full access: every capability and device there is, no filter, writable `/sys`.
@@ -237,7 +237,7 @@ pub enum MountKind {
         /// What of it is mounted, by its path below the source; empty for all of it.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         subpath: String,
-        /// Whether later mounts travel between host and container.
+        /// Mount propagation between host and container.
         #[serde(default)]
         propagation: Propagation,
         /// Mounts below the source come along.
@@ -259,7 +259,7 @@ pub enum MountKind {
         #[serde(default)]
         own_ids: bool,
     },
-    /// What an image has, which nobody can change.
+    /// An image's files, read-only.
     Image {
         /// Its layers.
         layers: Layers,

@@ -69,7 +69,7 @@ pub struct Created {
     channel: OwnedFd,
 }
 
-/// Who has made a container, and lets its program run.
+/// The code that created a container and will start it.
 enum MadeBy {
     Libcontainer(Box<Container>),
     /// For ids of its own.
@@ -96,8 +96,8 @@ impl std::fmt::Debug for Created {
 /// config.json.
 ///
 /// # Errors
-/// [`KernelError::Process`] for what the user can mend (user, working directory, program), with
-/// Docker's words.
+/// [`KernelError::Process`], with Docker's message, for errors that the user can fix (user, working directory,
+/// program).
 pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
     if !harden::is_prepared() {
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
@@ -193,7 +193,8 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
     })
 }
 
-/// What does not depend on who makes the container: its program's way, its cgroups, and nothing left of a predecessor.
+/// Preparation common to both ways of creating a container: the pre-exec plan, the cgroups, and cleanup after a
+/// predecessor.
 fn prepare(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, Paths)> {
     let filter = seccomp::container_filter(config, &config.process, config.privileged)?;
     let confinement = Confinement::of(config, warnings)?;
@@ -424,7 +425,7 @@ impl Executor for Init {
 
     fn exec(&self, _spec: &Spec) -> Result<(), ExecutorError> {
         self.report(self.execute());
-        // Not by way of libcontainer: its descriptors are closed. Whoever started the container has been told.
+        // Exit directly, since libcontainer's descriptors are closed. The parent has already received the error.
         sys::exit_now(1)
     }
 }

@@ -1,4 +1,4 @@
-//! Copies what a directory holds into another one that a running container may be changing all the while.
+//! Safely copies a directory tree into a directory that a running container may be modifying concurrently.
 //!
 //! Called for volumes that are filled from an image or with the files of another engine's, and for file systems in memory that
 //! begin with what they hide. The container may plant, move and remove whatever it likes in the target at any moment.
@@ -77,7 +77,7 @@ impl Tree {
 
     fn directory(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let from = open_directory(source, name)?;
-        // Nobody else's until it has its owner and its mode.
+        // Private until its owner and mode are set.
         let made = match mkdirat(target, name, Mode::S_IRWXU) {
             Ok(()) => true,
             Err(Errno::EEXIST) => false,
@@ -91,7 +91,7 @@ impl Tree {
                 }
                 Ok(())
             }
-            // Somebody's file or link, or gone again.
+            // The container put a file or link there, or removed the directory.
             Err(Errno::ENOTDIR | Errno::ELOOP | Errno::ENOENT) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -168,7 +168,7 @@ fn link(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, status: &Fi
     Ok(())
 }
 
-/// Copies what a file holds, and leaves out what it does not.
+/// Copies a file's data, preserving holes.
 fn data(mut from: &File, mut to: &File, length: u64) -> io::Result<()> {
     to.set_len(length)?;
     let mut position = 0;

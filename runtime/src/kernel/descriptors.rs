@@ -1,4 +1,4 @@
-//! Descriptors that come from other processes: with a message over a unix socket, or open from the beginning.
+//! Passes file descriptors between processes: over a unix socket, or inherited by socket activation.
 
 use std::io::{self, IoSlice, IoSliceMut, Read};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -42,8 +42,7 @@ pub(crate) fn receive(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)
     Ok((text, fds))
 }
 
-/// What whoever started this program has opened for it: so many sockets, from descriptor 3 on (sd_listen_fds(3)). They stay
-/// open beside those that are returned.
+/// Duplicates the `count` sockets inherited from descriptor 3 on (sd_listen_fds(3)). The originals stay open.
 ///
 /// # Errors
 /// There are fewer.

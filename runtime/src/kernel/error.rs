@@ -1,4 +1,4 @@
-//! Why a container could not be made, entered or removed.
+//! Errors from creating, entering or removing a container.
 
 use std::io;
 use std::path::PathBuf;
@@ -41,10 +41,10 @@ pub enum KernelError {
         /// The limit.
         wanted: &'static str,
     },
-    /// The same, of an ordinary user who has no cgroups, or not this controller in them.
+    /// The same, for a rootless user without delegated cgroups or without this controller in them.
     #[error(
-        "{wanted} takes cgroups of your own, which you have not here: leave it out, run skep as root, or, with systemd and \
-         cgroup version 2, log in, so that `systemctl --user status` answers"
+        "{wanted} needs cgroups of your own (delegated cgroups), which you do not have here: leave it out, run skep \
+         as root, or, with systemd and cgroup version 2, log in, so that `systemctl --user status` answers"
     )]
     NotDelegated {
         /// The limit.
@@ -57,7 +57,7 @@ pub enum KernelError {
     )]
     NoSystemd(#[source] io::Error),
     /// systemd has refused something.
-    #[error("systemd does not {action} {unit}: {message}")]
+    #[error("systemd failed to {action} {unit}: {message}")]
     Systemd {
         /// What was asked for.
         action: &'static str,
@@ -88,8 +88,8 @@ pub enum KernelError {
     },
     /// A container cannot have ids of its own, as files cannot be shown by them.
     #[error(
-        "a user namespace of the container's own takes Linux 5.19, and its files on a file system that can show other owners, \
-         as ext4, xfs and btrfs can: {path} cannot be shown to it; use --userns host"
+        "a private user namespace needs Linux 5.19 and a file system with ID-mapped mounts, such as ext4, xfs or \
+         btrfs: {path} cannot be ID-mapped; use --userns host"
     )]
     NoOwnIds {
         /// What it was to see.
@@ -149,7 +149,7 @@ pub enum KernelError {
     #[error("cannot create the container")]
     Create(#[source] Box<libcontainer::error::LibcontainerError>),
     /// libcontainer could not make a container in which programs of the host have a part: it does not say which failed.
-    #[error("cannot create the container, in which the hooks {hooks} have a part")]
+    #[error("cannot create the container; one of the hooks {hooks} may have failed")]
     CreateWithHooks {
         /// The programs.
         hooks: String,

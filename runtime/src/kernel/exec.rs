@@ -1,9 +1,8 @@
-//! Running another program in a container that runs.
+//! `exec`: runs another process in a running container.
 //!
-//! libcontainer's own way leaves the system call filter out, so this is ours: a child joins the
-//! container's cgroups and namespaces, makes a second one inside its process id namespace that
-//! has the caller as parent, and ends; the second goes the same last mile as the container's
-//! first process.
+//! libcontainer's exec omits the seccomp filter, so skep has its own: a child joins the container's cgroups and
+//! namespaces, forks a second process inside its PID namespace with the caller as parent, and exits. The second runs
+//! the same pre-exec setup as the container's init process.
 
 use std::fs;
 use std::io;
@@ -45,7 +44,7 @@ pub struct ExecConfig<'a> {
     pub privileged: bool,
 }
 
-/// A container that runs, as whoever enters it has to know it.
+/// What is needed to enter a running container.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Running<'a> {
     pub(crate) id: &'a str,
@@ -128,7 +127,7 @@ fn plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
         return Err(KernelError::NotDelegated { wanted: "a program in a container with limits" });
     }
     if cgroups.is_frozen() {
-        // Whoever joins would stand still, too, and we would wait for it.
+        // A process that joined would freeze too, and we would wait for it.
         return Err(KernelError::Paused(container.id.clone()));
     }
     Ok(plan)
@@ -151,7 +150,8 @@ impl Underway {
     }
 }
 
-/// Goes the last mile in a container that runs. The caller has to be as for [`spawn`]; one that stands still holds it, too.
+/// Runs the pre-exec setup and the program in a running container. The requirements of [`spawn`] apply; a frozen
+/// container blocks the caller.
 pub(crate) fn enter(running: Running<'_>, plan: &Plan, stdio: Stdio) -> Result<ExecChild> {
     let Underway { pid, channel, mut report } = set_out(running, plan, stdio)?;
     if let Some(agent) = &plan.agent
@@ -170,7 +170,7 @@ pub(crate) fn enter(running: Running<'_>, plan: &Plan, stdio: Stdio) -> Result<E
     Ok(ExecChild { pid, pty_master: report.terminal, warnings: report.warnings })
 }
 
-/// Why nobody has entered: the container may have ended under our feet.
+/// The error for a failed entry: the container may have exited meanwhile.
 fn not_entered(running: Running<'_>, failure: Option<ProcessError>) -> KernelError {
     match failure.filter(|_| start_time(running.init_pid) == Some(running.init_start_time)) {
         Some(failure) => KernelError::Process(failure),
@@ -178,7 +178,7 @@ fn not_entered(running: Running<'_>, failure: Option<ProcessError>) -> KernelErr
     }
 }
 
-/// The first part of the way, on which nothing waits for files.
+/// Forks the process into the container. Nothing up to this point blocks on files.
 fn set_out(running: Running<'_>, plan: &Plan, stdio: Stdio) -> Result<Underway> {
     let target = Target::open(running)?;
     let streams = match stdio {
@@ -213,8 +213,8 @@ fn system(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
-/// In the order in which they are joined: the mount namespace late, since /proc goes with it, and the user namespace last.
-/// Whoever is in that may no more join what is the host's.
+/// In the order in which they are joined: the mount namespace late, since /proc goes with it, and the user namespace
+/// last, since a process in it can no longer join the host's.
 const NAMESPACES: [(&str, CloneFlags); 8] = [
     ("cgroup", CloneFlags::CLONE_NEWCGROUP),
     ("ipc", CloneFlags::CLONE_NEWIPC),
@@ -308,7 +308,7 @@ fn join_and_run(
         setns(fd, *kind).map_err(|error| setup_error(&format!("cannot join the {name} namespace"), error))?;
     }
     if target.namespaces.iter().any(|(_, kind, _)| *kind == CloneFlags::CLONE_NEWUSER) {
-        // Root of the host is nobody there, and a terminal that he makes is nobody's.
+        // The host's root is unmapped there, and a terminal it created would have no valid owner.
         sys::set_user(0, 0, None).map_err(|error| setup_error("cannot become root in the user namespace", error))?;
     }
     if let Some(root) = &target.root {
@@ -335,7 +335,7 @@ fn run_on(processors: &[u64]) -> Result<(), ProcessError> {
     }
 }
 
-/// The second child: inside, on its last mile. Returns only the reason why it did not work.
+/// The second child: runs the pre-exec setup inside the container. Returns only on failure.
 fn run(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> ProcessError {
     let prepare = || -> Result<_, ProcessError> {
         setsid().map_err(|error| setup_error("setsid", error))?;
@@ -343,11 +343,11 @@ fn run(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> Process
         // Whatever the caller had open stays out, of the user's look-up as well.
         let mut kept: Vec<BorrowedFd<'_>> = plan.confinement().into_iter().chain([channel.as_fd()]).collect();
         plan.own_files().for_each(|file| kept.push(file));
-        sys::close_all_but(&kept).map_err(|error| setup_error("cannot keep the caller's files out", error))?;
+        sys::close_all_but(&kept).map_err(|error| setup_error("cannot close the caller's files", error))?;
         let terminal = match plan.terminal {
             true => {
-                let (master, slave) =
-                    pty::open_pair(plan.terminal_size).map_err(|error| setup_error("cannot make a terminal", error))?;
+                let (master, slave) = pty::open_pair(plan.terminal_size)
+                    .map_err(|error| setup_error("cannot create a terminal", error))?;
                 tell(channel.as_fd(), &Message::Terminal, Some(master.as_fd()));
                 Some(slave)
             }

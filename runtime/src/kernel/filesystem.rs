@@ -1,4 +1,4 @@
-//! File systems mounted as mount(8) would: by kind, device and a list of options.
+//! Mounts and unmounts file systems as mount(8) does: by type, device and a list of options.
 //!
 //! Called for volumes that are elsewhere, in whichever mount namespace the calling thread has.
 
@@ -13,7 +13,7 @@ use super::error::{KernelError, Result};
 use super::mounts::{mount_error, mount_points, mounts_below, remount};
 use super::sys;
 
-/// Gives the calling thread mounts and a working directory of its own: they end with it.
+/// Gives the calling thread a private mount namespace and working directory, which end with it.
 pub(crate) fn set_apart() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_FS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)

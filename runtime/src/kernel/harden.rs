@@ -1,5 +1,5 @@
-//! What a process has to do before it touches a container: [`prepare_process`] in the process itself, or
-//! [`Helper::sealed`](super::helper::Helper::sealed) in the one that starts it.
+//! Hardens a process before it touches a container, by re-executing it from a read-only mount (CVE-2019-5736):
+//! [`prepare_process`] in the process itself, or [`Helper::sealed`](super::helper::Helper::sealed) in its parent.
 
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
@@ -19,7 +19,7 @@ use super::mounts::present_flags;
 use super::walk::descriptor_path;
 use crate::kernel::sys;
 
-/// Names the mount namespace that the second execution was to leave behind.
+/// Environment variable that names the mount namespace from before the re-exec.
 const MARK: &str = "_SKEP_MOUNT_NAMESPACE";
 
 fn system(call: &'static str) -> impl Fn(std::io::Error) -> KernelError {
@@ -32,13 +32,12 @@ fn mount_namespace() -> Result<String> {
         .map_err(system("readlink (of the mount namespace)"))
 }
 
-/// Whether nobody can write to the program that this process executes by way of the process.
+/// Whether this process's executable is on a read-only mount, so that it cannot be written through /proc.
 fn runs_read_only() -> bool {
     statvfs("/proc/self/exe").is_ok_and(|found| found.flags().contains(FsFlags::ST_RDONLY))
 }
 
-/// Whether this process is the second execution: in another mount namespace than the first, from a program that nobody
-/// can write to through it.
+/// Whether this process has been re-executed: in a new mount namespace and from a read-only mount.
 pub(crate) fn is_prepared() -> bool {
     let left = left_namespace().is_some_and(|mark| mount_namespace().is_ok_and(|own| own != mark));
     left && runs_read_only()
@@ -50,8 +49,8 @@ pub(super) fn left_namespace() -> Option<String> {
     std::env::var(MARK).ok()
 }
 
-/// What it takes to prepare a process before it is executed: the path of this program, and an entry for the environment. `None`
-/// where the file at that path is not the one that runs.
+/// What a parent needs to harden a process before exec: the path of this executable and an environment entry. `None` if
+/// the file at that path is not the running executable.
 ///
 /// # Errors
 /// Not root, or /proc cannot be read.
@@ -59,7 +58,7 @@ pub(super) fn ahead() -> Result<Option<(PathBuf, String)>> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
-    let path = std::env::current_exe().map_err(system("readlink (of the own program)"))?;
+    let path = std::env::current_exe().map_err(system("readlink (/proc/self/exe)"))?;
     let mark = format!("{MARK}={}", mount_namespace()?);
     Ok(is_running_program(&path).then_some((path, mark)))
 }
@@ -103,7 +102,8 @@ pub(crate) fn prepare_in_place() -> Result<()> {
     }
     let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
     let keep = |path: &str| {
-        open(path, flags, Mode::empty()).map_err(|error| system("open (of the caller's place)")(error.into()))
+        open(path, flags, Mode::empty())
+            .map_err(|error| system("open (the caller's mount namespace, root or working directory)")(error.into()))
     };
     let (namespace, root, directory) = (keep("/proc/self/ns/mnt")?, keep("/")?, keep(".")?);
     let program = seal_in_new_namespace()?;
@@ -120,7 +120,7 @@ pub(crate) fn prepare_in_place() -> Result<()> {
     Err(execute_again(Path::new(&descriptor_path(&program)), &own_environment()))
 }
 
-/// Mounts the own program read-only where nobody else sees it.
+/// Mounts this executable read-only in a new mount namespace.
 fn seal_in_new_namespace() -> Result<PathBuf> {
     unshare(CloneFlags::CLONE_NEWNS).map_err(|error| system("unshare (mount namespace)")(error.into()))?;
     let flags = MsFlags::MS_REC | MsFlags::MS_SLAVE;
@@ -139,7 +139,7 @@ fn execute_again(program: &Path, environment: &[CString]) -> KernelError {
     let arguments = std::env::args_os().map(|argument| text(argument.into_vec())).collect::<Result<Vec<_>>>();
     match (arguments, text(program.as_os_str().as_bytes().to_vec())) {
         (Ok(arguments), Ok(program)) => {
-            system("execve (of the own program)")(sys::execve(&program, &arguments, environment))
+            system("execve (re-executing skep)")(sys::execve(&program, &arguments, environment))
         }
         (Err(error), _) | (_, Err(error)) => error,
     }
@@ -155,18 +155,18 @@ pub(super) fn own_environment() -> Vec<CString> {
 /// Binds the program read-only over itself. Where its file was replaced or removed meanwhile (an
 /// upgrade), the running one is copied to memory, for this process and its container only.
 fn seal_program() -> Result<PathBuf> {
-    let path = std::env::current_exe().map_err(system("readlink (of the own program)"))?;
+    let path = std::env::current_exe().map_err(system("readlink (/proc/self/exe)"))?;
     // The running program's own mount stayed behind in the host's namespace, so it is by its
     // path that it is found in this one.
     if !is_running_program(&path) {
         return copy_program();
     }
     let bind = |flags: MsFlags| mount(Some(&path), &path, None::<&str>, flags, None::<&str>);
-    bind(MsFlags::MS_BIND).map_err(|error| system("mount (of the own program)")(error.into()))?;
-    // In a user namespace, nobody may take away what the file system was mounted with.
+    bind(MsFlags::MS_BIND).map_err(|error| system("mount (binding the skep executable)")(error.into()))?;
+    // In a user namespace, the existing mount flags are locked and cannot be cleared.
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | MsFlags::MS_NOSUID;
     let flags = flags | present_flags(&path.display().to_string());
-    bind(flags).map_err(|error| system("mount (own program read-only)")(error.into()))?;
+    bind(flags).map_err(|error| system("mount (making the skep executable read-only)")(error.into()))?;
     Ok(path)
 }
 
@@ -184,7 +184,7 @@ fn copy_program() -> Result<PathBuf> {
     let base = ["/mnt", "/media", "/tmp"].into_iter().find(|path| Path::new(path).is_dir()).unwrap_or("/tmp");
     let place = |flags: MsFlags| {
         mount(Some("tmpfs"), base, Some("tmpfs"), flags, Some("mode=700"))
-            .map_err(|error| system("mount (a place for the own program)")(error.into()))
+            .map_err(|error| system("mount (tmpfs for the skep executable)")(error.into()))
     };
     place(MsFlags::empty())?;
     let path = Path::new(base).join("skep");
@@ -194,7 +194,7 @@ fn copy_program() -> Result<PathBuf> {
         std::io::copy(&mut std::fs::File::open("/proc/self/exe")?, &mut to)?;
         Ok(())
     };
-    copy().map_err(system("write (a copy of the own program)"))?;
+    copy().map_err(system("write (a copy of the skep executable)"))?;
     place(MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY)?;
     Ok(path)
 }

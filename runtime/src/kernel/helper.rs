@@ -1,4 +1,5 @@
-//! This program once more, as a process of its own that outlives who starts it: a shim, or another of [`crate::reexec`].
+//! Re-executes this binary as a detached helper process that outlives its parent: a shim, or another of
+//! [`crate::reexec`].
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
@@ -61,7 +62,7 @@ impl Helper {
     pub(crate) fn start(self, input: Option<BorrowedFd<'_>>, output: Option<BorrowedFd<'_>>) -> io::Result<()> {
         let text = |text: OsString| CString::new(text.into_vec());
         let program = Program {
-            // In a user namespace, nobody may take away what the file system was mounted with.
+            // In a user namespace, the existing mount flags are locked and must be kept.
             sealed: self.is_sealed.then(|| mounts::present_flags(&self.path.display().to_string()).bits()),
             path: text(self.path.into())?,
             arguments: self.arguments.into_iter().map(text).collect::<Result<_, _>>()?,

@@ -1,4 +1,4 @@
-//! What a host has to have before it can run containers.
+//! Checks the host's prerequisites for running containers.
 
 use std::fs;
 use std::path::Path;

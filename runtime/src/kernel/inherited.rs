@@ -1,4 +1,4 @@
-//! What a process would have from whoever typed the command that started it: limits, priorities, keys, open files.
+//! Resets the state that a process inherits from the command that started it: limits, priorities, keyrings, open files.
 //!
 //! With a daemon it is the same for all containers. Here every container has what docker's have, which a service of systemd
 //! gives them: the same program behaves alike from a shell, a cron job and the swarm's agent.
@@ -41,12 +41,12 @@ const BYTES_PER_SIGNAL: u64 = 256 << 10;
 /// By so many nanoseconds a timer may be late: the first process's (`init_task` in the kernel's init/init_task.c).
 const TIMER_SLACK: libc::c_ulong = 50_000;
 
-/// What a core dump holds unless somebody has said otherwise, see core(5).
+/// The default core dump filter, see core(5).
 const DUMPED: &str = "0x33";
 
-/// Takes a process of ours that outlives the command away from whoever typed that: it has a name of its own, and neither his
-/// directory nor his streams, nor what he had open without meaning to hand it on, as a pipe that its reader waits for the end of,
-/// or a lock. Only `kept` stays open: see [`sys::close_all_but`].
+/// Detaches a long-lived helper from its caller: sets its name, and drops the caller's working directory, standard
+/// streams and leaked descriptors, such as a lock or a pipe whose reader waits for EOF. Only `kept` stays open: see
+/// [`sys::close_all_but`].
 ///
 /// # Errors
 /// A system call failed.
@@ -62,7 +62,7 @@ pub(crate) fn leave_caller(name: &CStr, kept: BorrowedFd<'_>) -> Result<(), Kern
     sys::close_all_but(&[kept]).map_err(system("close_range"))
 }
 
-/// Lets go of what a program is not to have. The caller is in its cgroups and holds its privileges still.
+/// Resets inherited state that the program must not have. The caller is in its cgroups and still has its privileges.
 ///
 /// What it has no privilege for stays as it is: an ordinary user's limits cannot be raised.
 ///
@@ -84,9 +84,9 @@ pub(super) fn forget() -> Result<(), ProcessError> {
     nix::sys::prctl::set_timerslack(TIMER_SLACK).ok();
     nix::sys::prctl::set_thp_disable(false).ok();
     match schedule::join_new_keyring(None) {
-        // The kernel has no keys, or whoever runs us as a container keeps them from us.
+        // The kernel has no keyrings, or an enclosing container blocks access to them.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) => Ok(()),
-        other => other.map_err(|error| setup_error("cannot let go of the caller's keys", error)),
+        other => other.map_err(|error| setup_error("cannot leave the caller's session keyring", error)),
     }
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn set_oom_score(wanted: Option<i32>) -> Result<(), ProcessError> {
     let score = wanted.unwrap_or(0);
     let set: io::Result<()> = std::fs::write("/proc/self/oom_score_adj", score.to_string());
     match set {
-        // It takes a privilege to be less likely to be killed than whoever started it.
+        // Lowering the score below the inherited one needs a privilege.
         Err(_) if wanted.is_none() => Ok(()),
         other => other.map_err(|error| setup_error(&format!("cannot set the out-of-memory score to {score}"), error)),
     }

@@ -1,12 +1,12 @@
-//! The init of a container that asks for one (`--init`): its first process, which starts the program, hands every signal on
-//! to it, reaps what is orphaned, and ends as the program does.
+//! The container init for `--init`: PID 1, which starts the program, forwards every signal to it, reaps orphans, and
+//! exits with the program's status.
 //!
 //! It is this program, executed once more: [`execute`] is the end of the first process' last mile, [`main`] what comes after
 //! it. So it is confined as the program is, and nothing of the shim is left in its memory when the program starts.
 //!
 //! Invariants:
-//! - **No file of the host is mounted for it.** Whoever may change mounts in the container could make it writable. The
-//!   first process' /proc/1/exe leads to the shim's read-only mount, which is in no namespace of the container.
+//! - **No host file is mounted for it.** A process that may change mounts in the container could make it writable. PID
+//!   1's /proc/1/exe points to the shim's read-only mount, which is in no namespace of the container.
 //! - **Single-threaded, and asleep**: it is paid for once for each container.
 
 use std::ffi::{CString, OsString};
@@ -25,7 +25,7 @@ use crate::kernel::sys::{self, Fork, signals};
 
 /// What it calls itself: docker's name for it.
 pub(crate) const NAME: &str = "/sbin/docker-init";
-/// Where it finds the socket to whoever starts the container, until the program runs.
+/// The descriptor of the socket to the process that starts the container, open until the program runs.
 const CHANNEL: RawFd = 3;
 
 /// Makes this process the init of a program. Returns only the reason why it did not work.
@@ -53,7 +53,7 @@ pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
     let forked = signals::block_all().and_then(|()| sys::fork());
     let error = match forked {
         Ok(Fork::Parent(program)) => {
-            // Whoever starts the container listens until nobody has this any more.
+            // The parent reads until every copy of the channel is closed.
             return if sys::close_all_but(&[]).is_ok() { mind(program) } else { 1 };
         }
         Ok(Fork::Child) => start(words),

@@ -1,7 +1,7 @@
-//! An image's layers as one tree that nobody can write to.
+//! Mounts an image's layers as one read-only tree.
 //!
-//! Called by the shim for images that are mounted into a container, and on threads of their own by whoever compares or
-//! copies what an image has.
+//! Called by the shim for images that are mounted into a container, and on dedicated threads by code that compares or
+//! copies an image's files.
 
 use std::fs;
 use std::io;
@@ -31,7 +31,8 @@ pub(crate) struct Shown {
 }
 
 impl Layers {
-    /// Shows the tree, at `place` if it has to be mounted. For who has a mount namespace and a working directory of its own.
+    /// Makes the tree available, at `place` if it has to be mounted. The caller needs its own mount namespace and
+    /// working directory.
     pub(crate) fn show(&self, place: &Path) -> io::Result<Shown> {
         fs::create_dir_all(place)?;
         let mut shown = Shown { path: place.to_owned(), place: place.to_owned() };
@@ -64,8 +65,8 @@ impl Shown {
 
 impl Drop for Shown {
     fn drop(&mut self) {
-        // Nothing is mounted there for an image of one layer; who still uses the tree keeps it. The directory stays: with it
-        // would go what others have mounted there, in mount namespaces of their own.
+        // Nothing is mounted there for a single-layer image; the detached unmount lets current users keep the tree. The
+        // directory stays: removing it would also remove mounts on it in other mount namespaces.
         umount2(&self.place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).ok();
     }
 }

@@ -1,19 +1,18 @@
-//! The kernel's side of one container: namespaces, mounts, cgroups, the system call filter, and
-//! the last steps before a program runs in it.
+//! Kernel-level setup of one container: namespaces, mounts, cgroups, the seccomp filter, and the pre-exec setup of its
+//! process.
 //!
 //! Called by the shim, which is single-threaded, and by the process behind `exec`; what only
 //! looks at or changes cgroups ([`cgroup`], [`delete`], [`kill_all`]) may be called by
 //! anyone.
 //!
-//! libcontainer keeps the life cycle, the namespaces and the pivot into the root. What it does
-//! unsafely, slowly, or only on recent kernels is ours: the mount tree, cgroups,
-//! the last mile (capabilities, user, filter, execve) and joining a running container.
+//! libcontainer handles the lifecycle, the namespaces and the pivot into the root. What it does unsafely, slowly, or
+//! only on recent kernels is implemented here: the mount tree, cgroups, the pre-exec setup (capabilities, user,
+//! seccomp, execve) and joining a running container.
 //!
 //! Invariants:
 //! - **One path on every kernel** from 4.18 up: classic mount(2), no system call without a
 //!   fallback.
-//! - **A process executed later is confined exactly as the first one**: both go through the same
-//!   last mile.
+//! - **A process executed later is confined exactly as the first one**: both go through the same pre-exec setup.
 //! - **No path inside the container is followed through a symbolic link on the host's side.**
 //! - **The process that forks is single-threaded.**
 

@@ -5,9 +5,9 @@
 //! namespace starts as a copy of it. [`super::post_pivot`] then runs inside, after the pivot: what
 //! depends on the container's other namespaces (`/proc`, `/sys`, cgroups, message queues).
 //!
-//! What comes from the host is bound at a hidden place first, gets its flags there, and is moved
-//! onto its target as a whole: so no path inside the container is ever looked up twice. Targets
-//! below `/sys` (and `/dev` itself) wait at the hidden place until the second stage.
+//! Host paths are first bound in a hidden staging directory, get their flags there, and are then moved onto their
+//! target as a whole, so no path inside the container is ever resolved twice. Targets below `/sys` (and `/dev` itself)
+//! stay in the staging directory until the second stage.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -33,10 +33,10 @@ use super::subids::OwnIds;
 use super::walk::{Links, Missing, Root, descriptor_path, kind_of};
 use crate::kernel::sys;
 
-/// Hidden place for mounts on their way, below the container's `/dev`. Removed in the end.
+/// Hidden staging directory for mounts, below the container's `/dev`. Removed at the end.
 pub(crate) const STAGE: &str = "/dev/.skep";
 
-/// The group whose terminals are, `tty` in most images.
+/// The group that owns terminals, `tty` in most images.
 const TERMINALS: u32 = 5;
 
 /// Docker's words for a directory that is to be mounted on a file, and the other way round.
@@ -52,12 +52,12 @@ pub(crate) struct Late {
     pub(crate) target: String,
 }
 
-/// What [`prepare`] leaves to others.
+/// The result of [`prepare`].
 #[derive(Debug)]
 pub(crate) struct Prepared {
     /// For the second stage.
     pub(crate) late: Vec<Late>,
-    /// For whoever changes them later; `None` where there are none.
+    /// Handle for updating the files later; `None` if there are none.
     pub(crate) memory_files: Option<MemoryFiles>,
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn prepare(config: &KernelConfig) -> Result<Prepared> {
     }
     mount_dev(config)?;
     if in_user_namespace() {
-        // There the kernel has a new one only for who sees the host's, with all that is mounted in it.
+        // In a user namespace, the kernel mounts a new one only if the host's is visible, with all its submounts.
         for name in ["/proc", "/sys"] {
             let target = merged.join(name.trim_start_matches('/')).display().to_string();
             bind(Path::new(name), &target, MsFlags::MS_BIND | MsFlags::MS_REC)?;
@@ -153,18 +153,18 @@ fn mount_source(root: &Root, wanted: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// Where something is mounted for a moment, while a container is made.
+/// A temporary mount point, used while a container is created.
 pub(super) fn aside(rootfs: &Rootfs) -> PathBuf {
     rootfs.merged.with_file_name("image")
 }
 
-/// An image's files, for as long as it takes to bind them.
+/// Mounts an image's files temporarily, so that they can be bind-mounted.
 pub(super) fn show_image(rootfs: &Rootfs, layers: &Layers) -> Result<Shown> {
     let place = aside(rootfs);
     layers.show(&place).map_err(|source| KernelError::Overlay { path: place.clone(), source })
 }
 
-/// The mount of an image as one of the directory where it is shown.
+/// Converts an image mount to a bind mount of the directory where the image is mounted.
 fn of_image(wanted: &Mount, shown: &Shown, subpath: &str) -> Mount {
     let kind = MountKind::Bind {
         source: shown.path().to_owned(),
@@ -180,12 +180,13 @@ fn of_image(wanted: &Mount, shown: &Shown, subpath: &str) -> Mount {
     Mount { target: wanted.target.clone(), read_only: true, kind }
 }
 
-/// The files of a container that runs, without what is mounted into it: for a thread with a working directory of its own,
-/// which is in the container's mount `namespace` or a copy of it from then on. `ids` are those by which its owners are seen.
+/// Opens the rootfs of a running container without its submounts. The calling thread needs its own working directory,
+/// and stays in the container's mount `namespace` or a copy of it afterwards. `ids` is the mapping for file owners.
 pub(crate) fn root_without_mounts(namespace: &File, ids: Option<OwnIds>) -> io::Result<Root> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
     if ids.is_some() {
-        // A copy of the namespace would be another user namespace's, in which nothing is shown without what is mounted on it.
+        // A copy of the namespace would belong to another user namespace, where submounts are locked and cannot be left
+        // out.
         return Ok(Root::of(sys::mount_api::copy_mounts(c"/", false)?).shown_by(ids));
     }
     set_apart()?;
@@ -246,7 +247,7 @@ pub(super) fn mount_overlay(rootfs: &Rootfs) -> Result<()> {
     // somewhere. With the others, it does not hold all that the container has changed.
     let mut features = vec!["index"];
     if in_user_namespace() {
-        // It is without the others then, and some kernels want them not even named.
+        // The other features are off in a user namespace, and some kernels reject even naming them.
         options.push_str(&format!(",{}", overlay::USER_MARKS));
     } else {
         features.extend(["redirect_dir", "metacopy"]);
@@ -263,11 +264,11 @@ pub(super) fn mount_overlay(rootfs: &Rootfs) -> Result<()> {
     mounted.map_err(|error| KernelError::Overlay { path: rootfs.merged.clone(), source: overlay_error(error) })
 }
 
-/// Why layers cannot be put on top of each other. That a kernel is too old for an ordinary user, it does not say.
+/// Explains an overlay mount failure. The errno does not reveal that the kernel is too old for rootless overlayfs.
 pub(super) fn overlay_error(error: nix::Error) -> io::Error {
     match error {
         nix::Error::EPERM | nix::Error::EINVAL if in_user_namespace() => {
-            io::Error::other(format!("{} (before Linux 5.11, overlayfs is root's alone)", error.desc()))
+            io::Error::other(format!("{} (rootless overlayfs needs Linux 5.11 or later)", error.desc()))
         }
         other => other.into(),
     }
@@ -289,7 +290,9 @@ fn mount_with(rootfs: &Rootfs, options: &str) -> nix::Result<()> {
     // the files may not be what they were. A container that is thrown away does not care.
     let mark = rootfs.work.join("work/incompat/volatile");
     match std::fs::remove_dir_all(&mark) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => tracing::debug!(%error, "a volatile mark stays"),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::debug!(%error, "cannot remove the overlay's volatile marker")
+        }
         _ => {}
     }
     if rootfs.volatile {
@@ -365,8 +368,8 @@ fn bind(source: &Path, target: &str, flags: MsFlags) -> Result<()> {
         .map_err(mount_error(&source.display().to_string(), target))
 }
 
-/// Opens what is to be bound, and says whether it is a directory or a file. What containers have written to a volume decides
-/// nothing outside of it: its links lead inside.
+/// Opens a bind source and returns whether it is a directory or a file. Symbolic links that containers wrote to a
+/// volume are resolved inside the volume and cannot escape it.
 pub(super) fn open_source(source: &Path, subpath: &str) -> Result<(OwnedFd, SFlag)> {
     let opened = match subpath {
         "" => open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty()).map_err(io::Error::from),
@@ -382,10 +385,10 @@ pub(super) fn open_source(source: &Path, subpath: &str) -> Result<(OwnedFd, SFla
     found.map_err(|error| KernelError::MountSource { path: path(), source: error })
 }
 
-/// The hidden place, from outside.
+/// The staging directory, as seen from outside the container.
 struct Stage {
     path: PathBuf,
-    /// What SELinux calls the container's files.
+    /// The SELinux label of the container's files.
     label: String,
 }
 
@@ -422,7 +425,9 @@ impl Stage {
                     .map_err(mount_error("tmpfs", target))?;
                 Ok(None)
             }
-            MountKind::Image { .. } => Err(KernelError::Config(format!("{} is not shown yet", wanted.target))),
+            MountKind::Image { .. } => {
+                Err(KernelError::Config(format!("the image for {} is not mounted yet", wanted.target)))
+            }
             MountKind::Bind { source, .. } => {
                 let (stage, kind) = self.stage_bind(wanted, source, index)?;
                 if waits(target) {
@@ -442,7 +447,8 @@ impl Stage {
         }
     }
 
-    /// Shows the files of a new file system in memory at their targets. It goes with the last who has it.
+    /// Creates the in-memory files on a new tmpfs and binds them at their targets. The tmpfs is freed with its last
+    /// reference.
     fn place_memory_files(&self, root: &Root, config: &KernelConfig) -> Result<MemoryFiles> {
         let directory = self.path.join("memory");
         let files = mount_memory_files(&directory, &config.memory_files, config)?;
@@ -545,13 +551,13 @@ pub(super) fn check_target(target: &str) -> Result<()> {
     Ok(())
 }
 
-/// Walks to what is to be mounted over. Links of the image, or of a volume, lead no mount over what others go by while the
-/// container is made.
+/// Resolves a mount target. Symbolic links in the image or in a volume cannot redirect a mount onto paths that
+/// container setup depends on.
 pub(super) fn find_target(root: &Root, target: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
     let found = root.walk(target, links, missing)?;
     let place = root.path_of(&found)?;
     if !can_be_covered(&place, target) {
-        return Err(io::Error::other(format!("it leads to {}, where nothing can be mounted", place.display())));
+        return Err(io::Error::other(format!("it resolves to {}, where nothing can be mounted", place.display())));
     }
     let is_directory = kind_of(&fstat(&found)?) == SFlag::S_IFDIR;
     match missing {
@@ -562,8 +568,8 @@ pub(super) fn find_target(root: &Root, target: &str, links: Links, missing: Miss
     }
 }
 
-/// By way of /proc, a process finds its descriptors again; what waits at the hidden place is found by its path, which begins
-/// at the root and in `/dev`. That one can be replaced, but only by its name: then the mount comes last.
+/// A process reopens its descriptors through /proc, and staged mounts are found by a path that crosses the root and
+/// `/dev`. `/dev` can be replaced, but only if it is named directly: that mount is then done last.
 fn can_be_covered(place: &Path, target: &str) -> bool {
     let is_dev_by_chance = place == Path::new("/dev") && place != Path::new(target);
     !is_dev_by_chance && place != Path::new("/") && !place.starts_with("/proc") && !place.starts_with(STAGE)
@@ -597,7 +603,7 @@ pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
     if recursive && add == MsFlags::MS_RDONLY && make_all_read_only(path).is_ok() {
         return Ok(());
     }
-    // The table of mounts knows no names of descriptors.
+    // mountinfo lists real paths, not descriptor paths.
     let top = std::fs::read_link(path).unwrap_or_else(|_| PathBuf::from(path));
     let mut points = if recursive { mount_points() } else { Vec::new() };
     points.retain(|point| Path::new(point).starts_with(&top));
@@ -610,7 +616,7 @@ pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
     for each in std::iter::once(path).chain(below) {
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | present_flags(each);
         match mount(None::<&str>, each, None::<&str>, flags, None::<&str>) {
-            // Another mount covers it: nobody gets there who could not change its flags himself.
+            // Another mount covers it: only a process that could change its flags anyway can reach it.
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::EINVAL) if has_cover(each) => {}
             changed => changed.map_err(mount_error("bind (changing its flags)", each))?,
         }
@@ -618,7 +624,8 @@ pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
     Ok(())
 }
 
-/// At one go, from Linux 5.12 on: also mounts that others cover, and without a question to their servers.
+/// Uses one mount_setattr call (Linux 5.12 and later). It also reaches covered mounts and does not contact their file
+/// servers.
 fn make_all_read_only(path: &str) -> io::Result<()> {
     let top = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
     sys::mount_api::change(top.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)

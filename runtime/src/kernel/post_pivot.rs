@@ -77,7 +77,7 @@ pub(crate) fn mount_all(inside: &Inside) -> Result<(), ProcessError> {
         renew("sysfs", "/sys", sys_flags)?;
     } else {
         if inside.borrowed_proc {
-            umount2("/proc", MntFlags::MNT_DETACH).map_err(fail("/proc (taking away the host's)"))?;
+            umount2("/proc", MntFlags::MNT_DETACH).map_err(fail("/proc (unmounting the host's)"))?;
         }
         file_system("proc", "/proc", quiet(), "")?;
         file_system("sysfs", "/sys", sys_flags, "")?;
@@ -108,13 +108,14 @@ pub(crate) fn mount_all(inside: &Inside) -> Result<(), ProcessError> {
     mask(&inside.masked_paths)
 }
 
-/// Has a file system of the kernel's take the place of the host's, which lies there: only who sees that one is given another.
-/// Where it would show what is the host's all the same (its network, its processes), there is none, and the host's stays.
+/// Replaces the host's bind-mounted proc or sysfs with a fresh one; the kernel allows that only while the host's is
+/// visible. If the fresh one would show the host's network or processes anyway, the kernel refuses it and the host's
+/// stays.
 fn renew(kind: &str, path: &str, flags: MsFlags) -> Result<(), ProcessError> {
     std::fs::create_dir(RENEWED).map_err(|error| setup_error(&format!("cannot create {RENEWED}"), error))?;
     match mount(Some(kind), RENEWED, Some(kind), flags, None::<&str>) {
         Ok(()) => {
-            umount2(path, MntFlags::MNT_DETACH).map_err(fail(&format!("{path} (taking away the host's)")))?;
+            umount2(path, MntFlags::MNT_DETACH).map_err(fail(&format!("{path} (unmounting the host's)")))?;
             mount(Some(RENEWED), path, None::<&str>, MsFlags::MS_MOVE, None::<&str>).map_err(fail(path))?;
         }
         Err(Errno::EPERM) => {
@@ -127,8 +128,8 @@ fn renew(kind: &str, path: &str, flags: MsFlags) -> Result<(), ProcessError> {
     std::fs::remove_dir(RENEWED).map_err(|error| setup_error(&format!("cannot remove {RENEWED}"), error))
 }
 
-/// Gives the container's user the device nodes that are nobody's. Before [`finish`]: what is in `/dev` after it may be the
-/// host's.
+/// Gives the device nodes without a specified owner to the container's user. Call before [`finish`]: after it, `/dev`
+/// may be the host's.
 pub(crate) fn give_devices(inside: &Inside, identity: &Identity) -> Result<(), ProcessError> {
     let Ok(own) = stat("/dev") else { return Ok(()) };
     for node in inside.device_nodes.iter().filter(|node| node.uid.is_none() || node.gid.is_none()) {
@@ -152,14 +153,14 @@ pub(crate) fn finish(inside: &Inside) -> Result<(), ProcessError> {
     for late in inside.late.iter().filter(|late| !is_dev(late)) {
         // A directory or a file; whichever it is not, fails.
         if std::fs::remove_dir(&late.stage).is_err() && std::fs::remove_file(&late.stage).is_err() {
-            tracing::debug!(path = late.stage, "a mount stage stays behind");
+            tracing::debug!(path = late.stage, "cannot remove a staging mount point");
         }
     }
     match dev {
         Some(late) => move_late(late),
         None => {
             if let Err(error) = std::fs::remove_dir(STAGE) {
-                tracing::debug!(%error, "the mount stage stays behind");
+                tracing::debug!(%error, "cannot remove the staging directory");
             }
             Ok(())
         }

@@ -1,4 +1,4 @@
-//! The last mile: what a process goes through between "inside the container" and its program.
+//! Pre-exec setup: the steps a process takes inside the container before it executes its program.
 //!
 //! One piece of code for the first process and for every one executed later, so that they cannot
 //! differ. The order matters, and is: what the caller had, limits, terminal, descriptors, working directory, bounding set, filter
@@ -48,15 +48,15 @@ pub(crate) struct Plan {
     filter: Option<Vec<FilterInstruction>>,
     /// How it is loaded: `SECCOMP_FILTER_FLAG_…`.
     pub(crate) filter_flags: libc::c_ulong,
-    /// Who decides the calls that the filter leaves to others, if it does.
+    /// The seccomp agent that handles notified system calls, if any.
     pub(crate) agent: Option<Agent>,
     /// What the host's security modules are to make of the program.
     pub(crate) confinement: Option<Confinement>,
-    /// Whether the program has nothing of whoever started it.
+    /// Whether to reset the state inherited from the caller.
     pub(crate) forgets_starter: bool,
     limits: Vec<Limit>,
     umask: u32,
-    /// The user's groups cannot be changed, as he has but one id.
+    /// Supplementary groups cannot be set, as only one gid is mapped.
     keeps_groups: bool,
     pub(crate) oom_score_adj: Option<i32>,
     pub(crate) terminal: bool,
@@ -71,8 +71,8 @@ pub(crate) struct Treatment {
     pub(crate) io_priority: Option<(u32, u32)>,
     pub(crate) personality: Option<u64>,
     pub(crate) memory: Option<MemoryPolicy>,
-    /// The processors on which whoever enters a container runs, before it is in its cgroups and from then on, a bit for each;
-    /// empty is wherever the kernel has it.
+    /// CPU affinity masks of the process that enters a container, before and after it joins the cgroups; empty leaves
+    /// the affinity unchanged.
     pub(crate) processors: [Vec<u64>; 2],
 }
 
@@ -206,7 +206,7 @@ pub(crate) fn setup_error(what: &str, error: impl std::fmt::Display) -> ProcessE
     ProcessError { kind: ProcessErrorKind::Setup, message: format!("{what}: {error}") }
 }
 
-/// Raises the hard limits that are to be raised: whoever is in a user namespace of its own may not any more.
+/// Raises the hard limits that need it; that is no longer allowed inside a new user namespace.
 pub(crate) fn raise_limits(plan: &Plan) -> Result<(), ProcessError> {
     for Limit { name, resource, hard, .. } in &plan.limits {
         let raise = || -> nix::Result<()> {
@@ -226,8 +226,8 @@ pub(crate) fn take_streams(streams: Option<[OwnedFd; 3]>) -> Result<(), ProcessE
         .map_err(|error| setup_error("cannot set up the standard streams", error))
 }
 
-/// Lets go of the host's privileges that the last mile does without. In the container's process namespace, its programs may be
-/// allowed to trace this process, and would have what it holds.
+/// Drops the host privileges that the pre-exec setup does not need. Processes in the container's PID namespace may be
+/// allowed to trace this one, and would gain its privileges.
 pub(crate) fn travel_light(plan: &Plan) -> Result<(), ProcessError> {
     let loads_as_root = plan.filter.is_some() && !plan.no_new_privileges;
     let more = loads_as_root.then_some(capabilities::SYS_ADMIN);
@@ -263,8 +263,8 @@ pub(crate) fn run_init(
     }
 }
 
-/// All of the last mile but its end, [`execute`]. The result is the program's environment; `kept` are the descriptors that
-/// stay open beside the program's own and the channel.
+/// The whole pre-exec setup except the final [`execute`]. Returns the program's environment; `kept` are descriptors
+/// that stay open besides the program's own and the channel.
 pub(crate) fn prepare(
     plan: &Plan,
     identity: &Identity,
@@ -327,13 +327,13 @@ pub(crate) fn prepare(
     Ok(environment)
 }
 
-/// Of a user whom a user namespace does not know, the kernel only says that something is invalid.
+/// For a uid that is not mapped in a user namespace, the kernel only returns `EINVAL`.
 fn not_changed(identity: &Identity, error: io::Error) -> ProcessError {
     let Identity { uid, gid, .. } = identity;
     match error.raw_os_error() {
         Some(libc::EINVAL) if in_user_namespace() => setup_error(
             &format!("cannot change the user to {uid}:{gid}"),
-            "you have no id for him: larger ranges in /etc/subuid and /etc/subgid give you one",
+            "the ID is not mapped in your user namespace: enlarge your ranges in /etc/subuid and /etc/subgid",
         ),
         _ => setup_error("cannot change the user", error),
     }
@@ -361,14 +361,15 @@ fn capitalised(name: &str) -> String {
     letters.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(letters).collect()
 }
 
-/// Loads the filter. Where it leaves calls to others, this waits until they are there: the next call may be one of those.
+/// Loads the seccomp filter. If it notifies an agent, waits until the agent is attached: the next system call may need
+/// it.
 fn load(plan: &Plan, channel: BorrowedFd<'_>) -> Result<(), ProcessError> {
     let Some(filter) = &plan.filter else { return Ok(()) };
     let asked_at = sys::load_filter(filter, plan.agent.is_some(), plan.filter_flags)
         .map_err(|error| setup_error("cannot load the seccomp filter", error))?;
     match asked_at {
         Some(asked_at) => ask(channel, Step::Filtered(asked_at.as_raw_fd()))
-            .map_err(|error| setup_error("nobody decides what the seccomp filter leaves to others", error)),
+            .map_err(|error| setup_error("no seccomp agent is attached to handle the filter's notifications", error)),
         None => Ok(()),
     }
 }
@@ -395,7 +396,7 @@ fn own_standard_streams(uid: u32) {
             && status.st_rdev != null
             && let Err(error) = fchown(stream, Some(Uid::from_raw(uid)), None)
         {
-            tracing::debug!(%error, "a standard stream keeps its owner");
+            tracing::debug!(%error, "cannot change the owner of a standard stream");
         }
     }
 }
@@ -434,7 +435,7 @@ fn candidates(name: &str, environment: &[CString]) -> Vec<String> {
     directories.map(|part| format!("{part}/{name}")).collect()
 }
 
-/// Looks whether [`execute`] will find the program, for who has to know before it is time to run it.
+/// Checks that [`execute`] will find the program, for callers that must know before it is started.
 pub(crate) fn look_up(arguments: &[CString], environment: &[CString]) -> Result<(), ProcessError> {
     let name = arguments.first().map(|name| name.to_string_lossy()).unwrap_or_default();
     let mut denied = None;

@@ -1,4 +1,4 @@
-//! What /proc tells about processes and the boot.
+//! Process helpers: reaping, signals, process identity and the boot clock.
 
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -49,8 +49,8 @@ pub(crate) fn own_id() -> ProcessId {
     ProcessId { pid, start_time: ProcessStat::of(pid).map_or(0, |stat| stat.start_ticks) }
 }
 
-/// A descriptor of this process, from Linux 5.3 on. As long as there is one, others get theirs in half the time: the kernel
-/// keeps the file that they all are of.
+/// A pidfd of this process (Linux 5.3 and later). While one is open, other processes open theirs in half the time,
+/// because the kernel keeps the shared inode.
 pub(crate) fn own_descriptor() -> Option<std::os::fd::OwnedFd> {
     use rustix::process::{PidfdFlags, getpid, pidfd_open};
     pidfd_open(getpid(), PidfdFlags::empty()).ok()
@@ -62,14 +62,13 @@ pub(crate) fn now() -> Timestamp {
     Timestamp::now()
 }
 
-/// The moment at which `left` is over: milliseconds since the machine was started, those in which it slept included. Nobody
-/// can set this clock.
+/// The deadline `left` from now, in milliseconds since boot, including suspend. This clock cannot be set.
 pub(crate) fn until_ms(left: Duration) -> u64 {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
     u64::try_from(now.saturating_add(left).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A process, told apart from a later one of the same number.
+/// A PID with its start time, which guards against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
     /// Its number.

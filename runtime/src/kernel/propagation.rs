@@ -1,4 +1,4 @@
-//! Mounts of the host's below which a container can mount for the host, too: `-v /a:/b:rshared`.
+//! Shared mount propagation from a container to the host: `-v /a:/b:rshared`.
 //!
 //! Whoever makes a container has left the groups in which the host's mounts tell each other of what is mounted below them (see
 //! [`super::harden`]), and nobody comes back by making mounts. So [`find`] looks for the host's own mount, by way of a process
@@ -42,7 +42,7 @@ struct Entry {
     is_shared: bool,
 }
 
-/// The host's mounts, as somebody sees them who is among them.
+/// The host's mounts, as seen by a process in the host's mount namespace.
 struct Host {
     /// /proc/PID/root
     root: PathBuf,
@@ -52,7 +52,7 @@ struct Host {
 /// Finds the host's part of the mounts that are to be shared with it.
 ///
 /// # Errors
-/// [`KernelError::NotShared`]: the host itself does not share it with anybody.
+/// [`KernelError::NotShared`]: the host's mount is not a shared mount.
 pub(crate) fn find(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<Peer>> {
     let mut found = Vec::new();
     for wanted in mounts {
@@ -61,7 +61,7 @@ pub(crate) fn find(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<P
             continue;
         }
         if !mount_api::have_groups() {
-            warnings.push(not_seen(&wanted.target, "that takes Linux 5.15"));
+            warnings.push(not_seen(&wanted.target, "this needs Linux 5.15 or later"));
             continue;
         }
         match Host::of(source).map_err(|error| invalid(source, error))? {
@@ -69,7 +69,8 @@ pub(crate) fn find(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<P
                 let with_below = *recursive && *propagation == Propagation::Rshared;
                 host.peers(source, &wanted.target, with_below, &mut found)?;
             }
-            None => warnings.push(not_seen(&wanted.target, "whoever started it has ended: start it again")),
+            None => warnings
+                .push(not_seen(&wanted.target, "no process is left in the original mount namespace; start it again")),
         }
     }
     Ok(found)
@@ -80,11 +81,11 @@ fn invalid(path: &Path, source: io::Error) -> KernelError {
 }
 
 pub(super) fn not_seen(target: &str, why: &str) -> String {
-    format!("what is mounted below {target} inside the container will not show on the host: {why}")
+    format!("mounts below {target} inside the container will not propagate to the host: {why}")
 }
 
 impl Host {
-    /// `None` where nobody is left who has the mounts from which this process came.
+    /// `None` if no process is left in the mount namespace that this process came from.
     fn of(source: &Path) -> io::Result<Option<Self>> {
         let Some(namespace) = harden::left_namespace() else { return Ok(None) };
         let wanted = identity(&stat(source)?);
@@ -92,7 +93,7 @@ impl Host {
             let process = entry.path();
             let is_there = fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
             let root = process.join("root");
-            // Somebody may have another root there, or the name of a namespace that is gone.
+            // The process may have another root, or the namespace ID may have been reused.
             if is_there && stat(&below(&root, source)).is_ok_and(|found| identity(&found) == wanted) {
                 let Ok(table) = fs::read_to_string(process.join("mountinfo")) else { continue };
                 return Ok(Some(Self { root, table: table.lines().filter_map(Entry::parse).collect() }));
@@ -108,7 +109,7 @@ impl Host {
         let opened = self.open(&real).map_err(failed)?;
         let id = mount_id(&opened).map_err(failed)?;
         let own = self.table.iter().find(|entry| entry.id == id);
-        let own = own.ok_or_else(|| failed(io::Error::other("the host has it no more")))?;
+        let own = own.ok_or_else(|| failed(io::Error::other("the mount no longer exists on the host")))?;
         if !own.is_shared {
             return Err(KernelError::NotShared { path: source.to_owned(), mount: own.point.clone() });
         }
@@ -124,9 +125,9 @@ impl Host {
         for entry in self.table.iter().filter(|entry| with_below && entry.is_shared && entry.id != id) {
             let Ok(rest) = Path::new(&entry.point).strip_prefix(&real) else { continue };
             let target = Path::new(target).join(rest).display().to_string();
-            // What cannot be reached, as the directory of a user's own file system, is not the container's either.
+            // An unreachable mount, such as a user's own file system, is not available to the container either.
             if let Err(error) = self.open(Path::new(&entry.point)).and_then(|shown| add(entry, target, &shown)) {
-                tracing::debug!(%error, path = entry.point, "a mount is not shared with a container");
+                tracing::debug!(%error, path = entry.point, "cannot share a mount with a container");
             }
         }
         Ok(())
@@ -145,7 +146,7 @@ fn below(root: &Path, path: &Path) -> PathBuf {
 fn mount_id(file: &OwnedFd) -> io::Result<u64> {
     let text = fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()))?;
     let number = text.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
-    number.ok_or_else(|| io::Error::other("the kernel does not say on which mount it is"))
+    number.ok_or_else(|| io::Error::other("the kernel reports no mount ID for it"))
 }
 
 impl Entry {
@@ -176,7 +177,7 @@ fn join_one(peer: &Peer) -> io::Result<()> {
         // The user has mounted something else there.
         return Ok(());
     }
-    // Only who is in no group can join one.
+    // Only a mount that is in no peer group can join one.
     mount(None::<&str>, descriptor_path(&mounted).as_str(), None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
     mount_api::join_group(mounted.as_fd(), peer.of_host.as_fd())
 }

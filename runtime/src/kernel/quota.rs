@@ -1,8 +1,8 @@
-//! How much a container's own files may take (`--storage-opt size=…`), or a volume's (`volume create -o size=…`): they are a
-//! project of the file system, which keeps it within its limit.
+//! Project quotas that limit the size of a container's writable layer (`--storage-opt size=…`) or of a volume (`volume
+//! create -o size=…`). The file system enforces the limit.
 //!
-//! A project's number follows from the container's id where there is one, and one that has limits or files is somebody's already.
-//! So nobody has to remember which are in use, and a kill leaves none that two containers could share.
+//! A project ID is derived from the container's ID where there is one; a project that has limits or files is already in
+//! use. So no list of used IDs is stored, and a kill cannot leave one that two containers could share.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -17,10 +17,10 @@ use nix::sys::stat::{Mode, SFlag, mknod};
 use super::error::{KernelError, Result};
 use crate::kernel::sys::quota;
 
-/// The first number of ours: people count their own projects from one.
+/// The first project ID that skep uses: administrators number their own projects from one.
 const FIRST: u32 = 1 << 31;
 
-/// The block device that a file system is on. Its node is there as long as this.
+/// The block device that a file system is on. Its device node is removed on drop.
 struct Device {
     node: PathBuf,
     path: CString,
@@ -44,7 +44,7 @@ impl Drop for Device {
     }
 }
 
-/// Gives the directories of a container or a volume, which are in one of its `own` and empty, so many bytes together.
+/// Limits the directories of a container or a volume to `bytes` in total. They must be empty and inside `own`.
 ///
 /// # Errors
 /// [`KernelError::NoQuotas`]: the file system keeps no limits.
@@ -61,7 +61,7 @@ pub(crate) fn limit(id: &str, own: &Path, directories: &[PathBuf], bytes: u64) -
     Ok(())
 }
 
-/// Has a directory belong to the project of the one in whose place it is to be.
+/// Assigns `next` to the project of `before`, the directory that it replaces.
 pub(crate) fn take_over(before: &Path, next: &Path) -> io::Result<()> {
     let project = File::open(before).and_then(|opened| quota::project(opened.as_fd()));
     match project {
@@ -71,12 +71,12 @@ pub(crate) fn take_over(before: &Path, next: &Path) -> io::Result<()> {
     }
 }
 
-/// Gives back the project of one of these directories, if it has one of ours: others can have it once its files are gone.
+/// Releases the directory's project, if skep assigned it. The ID can be reused once its files are gone.
 pub(crate) fn release(own: &Path, directory: &Path) {
     let project = File::open(directory).and_then(|opened| quota::project(opened.as_fd()));
     let Ok(Some(project @ FIRST..)) = project else { return };
     if let Err(error) = Device::of(own).and_then(|device| quota::limit(&device.path, project, 0)) {
-        tracing::warn!(%error, project, "the limit of files that are gone stays");
+        tracing::warn!(%error, project, "cannot remove the project quota of deleted files");
     }
 }
 

@@ -1,7 +1,8 @@
-//! Files that are nowhere but in memory: what they hold, how that travels to a shim, and the file system that has them.
+//! In-memory files (secrets and configs): their contents, how those are passed to the shim, and the tmpfs that holds
+//! them.
 //!
-//! Each is a file of a tmpfs that belongs to one container, shown read-only at its target. That file system has no path
-//! of its own: whoever keeps [`MemoryFiles`] can write to it, whatever the container does to its tree.
+//! Each file is on a tmpfs that belongs to one container and is bind-mounted read-only at its target. The tmpfs has no
+//! path of its own: the holder of [`MemoryFiles`] can write to it, whatever the container does to its mount tree.
 
 use std::fmt;
 use std::fs::{File, Permissions};
@@ -26,7 +27,7 @@ impl fmt::Debug for Contents {
     }
 }
 
-/// [`Contents`] on their way to another process: one after the other in a file that has no name.
+/// [`Contents`] concatenated in a memfd, to be passed to another process.
 #[derive(Debug)]
 pub(crate) struct Handed {
     file: File,
@@ -46,7 +47,7 @@ impl Handed {
         Ok(Self { file, sizes })
     }
 
-    /// The same, but for those that have a size: they are in `news`, as another process has sent them.
+    /// Returns a copy in which each entry that has a size is replaced from `news`, a memfd sent by another process.
     ///
     /// # Errors
     /// As of [`Handed::new`] and [`Handed::read`].
@@ -71,7 +72,7 @@ impl Handed {
     /// Reads them; may be repeated.
     ///
     /// # Errors
-    /// The file is shorter than was said.
+    /// The file is shorter than the sizes add up to.
     pub(crate) fn read(&self) -> io::Result<Contents> {
         let mut rest = self.file.metadata()?.len();
         let mut contents = Vec::with_capacity(self.sizes.len());
@@ -107,7 +108,10 @@ impl MemoryFiles {
     /// Makes the files with their owners and permissions.
     pub(super) fn fill(&self, files: &[MemoryFile], contents: &Contents) -> io::Result<()> {
         if files.len() != contents.0.len() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "there is no content for every file"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the number of contents does not match the number of files",
+            ));
         }
         for (index, (file, content)) in files.iter().zip(&contents.0).enumerate() {
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
@@ -120,7 +124,8 @@ impl MemoryFiles {
         Ok(())
     }
 
-    /// Writes what differs into the files that are there; `changed` is told which did. Who has one open sees it change.
+    /// Rewrites in place the files whose content differs, and calls `changed` for each. A process that has one open
+    /// sees the change.
     ///
     /// # Errors
     /// One cannot be written; those before it are.

@@ -1,5 +1,5 @@
-//! What libcontainer is told. It is less than the container is: mounts, capabilities, the filter
-//! and the user are ours.
+//! Validates a container's configuration and builds the OCI runtime spec for libcontainer. The spec is partial: skep
+//! itself applies mounts, capabilities, the seccomp filter and the user.
 
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::cgroup::device_node;
 use super::config::{Device, DeviceNode, HookStage, KernelConfig, Namespace, Namespaces};
 use super::error::{KernelError, Result};
 
-/// Refuses what can never work, before anything is made.
+/// Rejects a configuration that can never work, before anything is created.
 pub(super) fn check(config: &KernelConfig) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
@@ -21,7 +21,7 @@ pub(super) fn check(config: &KernelConfig) -> Result<()> {
         return bad(format!("invalid container id {:?}", config.id));
     }
     if config.rootfs.lower.is_empty() {
-        return bad("an image without layers".to_owned());
+        return bad("the image has no layers".to_owned());
     }
     let nodes = config.device_nodes.iter().map(|node| &node.target);
     for target in config.devices.iter().map(|device| &device.target).chain(nodes) {
@@ -62,7 +62,10 @@ pub(crate) fn check_parameter(name: &str, [ipc, network, uts]: [bool; 3]) -> Res
     if allowed && !name.split(['/', '.']).any(str::is_empty) {
         return Ok(());
     }
-    Err(KernelError::Config(format!("sysctl '{name}' is not allowed: it is not separate for this container")))
+    Err(KernelError::Config(format!(
+        "sysctl '{name}' is not allowed: it is not in a namespace private to this \
+                         container"
+    )))
 }
 
 fn namespace(kind: &str, wanted: &Namespace) -> Option<Value> {
@@ -104,7 +107,7 @@ pub(super) fn specification(config: &KernelConfig) -> Result<Value> {
     let mut devices = Vec::with_capacity(config.devices.len());
     for device in &config.devices {
         let entry = device_entry(device)?;
-        // There it is bound already: libcontainer would look for it at the container's path.
+        // In a user namespace it is already bind-mounted: libcontainer would look for it at the container's path.
         if !in_user_namespace() {
             devices.push(entry);
         }
@@ -163,7 +166,7 @@ fn stage_key(stage: HookStage) -> &'static str {
     }
 }
 
-/// The devices that are asked for one by one: as docker has it, a directory stands for all that are in it and below.
+/// Expands the requested devices: as in Docker, a directory stands for all device nodes below it.
 pub(crate) fn single_devices(wanted: &[Device]) -> Result<Vec<Device>> {
     let mut single = Vec::with_capacity(wanted.len());
     for device in wanted {
@@ -174,7 +177,7 @@ pub(crate) fn single_devices(wanted: &[Device]) -> Result<Vec<Device>> {
         let mut found = Vec::new();
         host_devices(&device.source, &mut found);
         if found.is_empty() {
-            return Err(KernelError::Config(format!("no device node is in {}", device.source.display())));
+            return Err(KernelError::Config(format!("no device nodes found in {}", device.source.display())));
         }
         single.extend(found.into_iter().map(|Device { source, .. }| {
             let below = source.strip_prefix(&device.source).unwrap_or(&source);

@@ -1,7 +1,7 @@
-//! What the new process tells the one that started it, until its program runs.
+//! The status channel on which a new container process reports to its parent until it execs.
 //!
-//! A pair of packet sockets. Both ends are close-on-exec: the end of the conversation means that
-//! the last process holding the other end has executed its program, or ended.
+//! It is a pair of packet sockets. Both ends are close-on-exec, so EOF means that the last process holding the other
+//! end has executed its program or exited.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -40,13 +40,13 @@ pub(crate) enum Step {
     Users,
     /// Its mounts are there, its root is not changed yet.
     Mounted,
-    /// Its system call filter is loaded. The kernel asks at this descriptor of the process about calls that it leaves to others.
+    /// Its seccomp filter is loaded. The value is the notification descriptor in that process.
     Filtered(RawFd),
     /// Only its program is still to be run.
     Ready,
 }
 
-/// What was said until the other side was gone.
+/// The messages received until the other side closed the channel.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     pub(crate) pid: Option<i32>,
@@ -61,7 +61,7 @@ pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?)
 }
 
-/// Says something; a parent that is gone does not matter.
+/// Sends a message; it is not an error if the parent is gone.
 pub(crate) fn tell(channel: BorrowedFd<'_>, message: &Message, fd: Option<BorrowedFd<'_>>) {
     let message = match message {
         Message::Failed(error) => Message::Failed(ProcessError {
@@ -74,7 +74,7 @@ pub(crate) fn tell(channel: BorrowedFd<'_>, message: &Message, fd: Option<Borrow
         return;
     };
     if let Err(error) = send(channel, &text, fd) {
-        tracing::debug!(%error, "nobody listens to the new process");
+        tracing::debug!(%error, "cannot send the new process's status to its parent");
     }
 }
 
@@ -87,7 +87,8 @@ pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<BorrowedFd<'
     Ok(())
 }
 
-/// Says how far this process is, and waits until it may go on. An error means that it may not: whoever was to say so is gone.
+/// Reports the step reached and waits for permission to continue. An error means that the parent is gone and the
+/// process must not continue.
 ///
 /// By read(2) and write(2), which no system call filter forbids.
 pub(crate) fn ask(channel: BorrowedFd<'_>, step: Step) -> io::Result<()> {
@@ -95,7 +96,7 @@ pub(crate) fn ask(channel: BorrowedFd<'_>, step: Step) -> io::Result<()> {
     wait_for_byte(channel)
 }
 
-/// Lets the process go on that has [asked](ask).
+/// Resumes a process that waits in [`ask`].
 pub(crate) fn answer(channel: &OwnedFd) -> io::Result<()> {
     send(channel.as_fd(), b"1", None)
 }
@@ -112,7 +113,7 @@ pub(crate) fn wait_for_byte(from: BorrowedFd<'_>) -> io::Result<()> {
     }
 }
 
-/// Listens until the other side is gone, or until `done` says that enough was heard.
+/// Reads messages until the other side closes the channel or `done` returns true.
 pub(crate) fn listen(channel: &OwnedFd, report: &mut Report, done: impl Fn(&Report) -> bool) -> io::Result<()> {
     let mut buffer = vec![0; MESSAGE_LEN_MAX];
     while !done(report) {

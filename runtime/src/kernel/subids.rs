@@ -1,7 +1,8 @@
-//! Ids of the machine that a container of root has to itself: whoever is root inside is nobody outside.
+//! The range of subordinate UIDs and GIDs of a rootful container with its own user namespace: root inside is
+//! unprivileged on the host.
 //!
-//! On disks, files belong to whom the container says they do; the kernel shows them by other ids on the way there. So what an
-//! image, a volume and the container's own directory hold is the same whatever ids a container has, and has at its next start.
+//! On disk, files have the IDs that the container sees; idmapped mounts translate them. So the contents of an image, a
+//! volume and the container's own directory do not depend on which range the container has, now or at its next start.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -16,22 +17,22 @@ use super::bundle::users::{IdMaps, new_namespace};
 use super::container::Stdio;
 use super::walk::kind_of;
 
-/// Whom a container sees where somebody is none of its own: the kernel's word for that.
+/// The kernel's overflow ID, which a container sees for IDs outside its mapping.
 const NOBODY: u32 = 65_534;
 
-/// Users and groups in a row, as many of the ones as of the others.
+/// A contiguous range of host UIDs and an equally long range of GIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnIds {
-    /// Who is the container's root.
+    /// The host UID of the container's root.
     pub user: u32,
-    /// Which group is its root's.
+    /// The host GID of the container's root.
     pub group: u32,
     /// How many there are.
     pub count: u32,
 }
 
 impl OwnIds {
-    /// Who a user and a group of the container's are on the machine.
+    /// Maps a container UID and GID to the host's.
     pub(crate) fn outside(&self, (user, group): (u32, u32)) -> Option<(u32, u32)> {
         if user >= self.count || group >= self.count {
             return None;
@@ -39,7 +40,7 @@ impl OwnIds {
         Some((self.user.checked_add(user)?, self.group.checked_add(group)?))
     }
 
-    /// Who a user and a group of the machine's are for the container.
+    /// Maps a host UID and GID to the container's.
     pub(crate) fn inside(&self, (user, group): (u32, u32)) -> (u32, u32) {
         let seen = |id: u32, first: u32| id.checked_sub(first).filter(|id| *id < self.count).unwrap_or(NOBODY);
         (seen(user, self.user), seen(group, self.group))
@@ -48,7 +49,7 @@ impl OwnIds {
     /// A network namespace that belongs to a user namespace with these ids: to `users`, or to a new one.
     ///
     /// # Errors
-    /// The kernel has no more of them.
+    /// The kernel's namespace limit is reached.
     pub(crate) fn new_network(&self, users: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
         let made = match users {
             Some(users) => new_namespace("net", None, || {
@@ -62,19 +63,19 @@ impl OwnIds {
             }
         };
         made.map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => io::Error::other(
-                "the kernel gives it no user namespace: `sysctl user.max_user_namespaces` says how many there can be",
-            ),
+            io::ErrorKind::UnexpectedEof => {
+                io::Error::other("cannot create a user namespace: check the limit in `sysctl user.max_user_namespaces`")
+            }
             _ => error,
         })
     }
 
-    /// Has this thread make files as the container's root: there is no place for anybody else's where the kernel shows them by
-    /// these ids. It keeps all of its rights.
+    /// Runs `work` with this thread's fsuid and fsgid set to the container's root: an idmapped mount cannot store files
+    /// of unmapped owners. The thread keeps all its capabilities.
     pub(crate) fn as_root<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
         setfsgid(Gid::from_raw(self.group));
         setfsuid(Uid::from_raw(self.user));
-        // Those over files have gone with root's id.
+        // Changing the fsuid from root dropped the file capabilities.
         let held = caps::read(None, CapSet::Permitted).and_then(|all| caps::set(None, CapSet::Effective, &all));
         let done = held.map(|()| work()).map_err(io::Error::other);
         setfsuid(Uid::from_raw(0));
@@ -82,14 +83,14 @@ impl OwnIds {
         done
     }
 
-    /// Gives pipes to the container's root, as programs open their streams anew (`/dev/stdout`).
+    /// Chowns stdio pipes to the container's root, because programs reopen their streams (`/dev/stdout`).
     pub(super) fn give_streams(&self, stdio: &Stdio) {
         let Stdio::Fds { stdin, stdout, stderr } = stdio else { return };
         for stream in [stdin, stdout, stderr].into_iter().flatten() {
             let is_pipe = fstat(stream).is_ok_and(|status| kind_of(&status) == SFlag::S_IFIFO);
             let (user, group) = (Uid::from_raw(self.user), Gid::from_raw(self.group));
             if is_pipe && let Err(error) = fchown(stream, Some(user), Some(group)) {
-                tracing::debug!(%error, "a stream stays the host's");
+                tracing::debug!(%error, "cannot chown a stdio pipe to the container's root");
             }
         }
     }

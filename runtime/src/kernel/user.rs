@@ -1,9 +1,8 @@
-//! Who a process runs as: names are looked up in the container's own /etc/passwd and /etc/group.
+//! Resolves the user and groups of a process from the container's own /etc/passwd and /etc/group.
 //!
-//! Called inside the container's root, and for copies outside of it. Both files belong to the image: they may be missing, be a
-//! FIFO, or be huge. The C library is never asked, since it would load modules from the image. They
-//! also belong to whoever wrote the image: a number stands for itself, and the files only say which
-//! home and groups it has.
+//! Called inside the container's root, and outside it for file copies. Both files come from the image: they may be
+//! missing, be a FIFO, or be huge. The C library is never used, since it would load modules from the image. The files
+//! are also untrusted: a numeric ID is never looked up as a name, and the files only supply its home and groups.
 
 use std::fs::{File, OpenOptions};
 use std::io::Read;

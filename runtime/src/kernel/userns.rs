@@ -1,8 +1,8 @@
-//! Containers of root with ids of their own (`--userns auto`), made as a bundle's are: their first process makes its mounts
-//! itself, in a user namespace in which it is root.
+//! Creates rootful containers with their own user namespace and ID range (`--userns auto`). As for an OCI bundle, the
+//! container's first process performs its mounts itself, as root of that user namespace.
 //!
-//! What comes from the host is handed to it as copies of mounts, as it may not even look there. The root file system is an
-//! overlay that is mounted here, on top of layers that the kernel shows by the container's ids.
+//! Host paths are passed to it as detached mount clones, because it may not be allowed to access them. The root file
+//! system is an overlay mounted here, on top of idmapped layers.
 
 use std::env;
 use std::ffi::CString;
@@ -38,17 +38,17 @@ use super::sys::mount_api;
 use super::walk::descriptor_path;
 use super::{propagation, spec};
 
-/// Options of what is the kernel's own.
+/// Mount options for kernel pseudo file systems.
 const QUIET: &str = "nosuid,nodev,noexec";
 
-/// A container whose first process is about to wait at its gate.
+/// A container whose first process is about to wait at its start barrier.
 pub(super) struct Waiting {
     bundle: Bundle,
     /// The gate's directory.
     gate: PathBuf,
 }
 
-/// What [`create`] has made.
+/// The result of [`create`].
 pub(super) struct Made {
     pub(super) waiting: Waiting,
     pub(super) launched: Launched,
@@ -59,7 +59,7 @@ impl Waiting {
     /// Lets the program run, which waits already or is on its way there.
     pub(super) fn start(&self, pid: i32) -> Result<()> {
         let said = start_barrier::pass(&self.gate)
-            .map_err(|source| KernelError::System { call: "read (what the first process says)", source })?;
+            .map_err(|source| KernelError::System { call: "read (status of the container's first process)", source })?;
         if let Some(failure) = said {
             return Err(KernelError::Process(failure));
         }
@@ -69,7 +69,7 @@ impl Waiting {
     }
 }
 
-/// Makes the container up to the point where only its program has to be executed. Its cgroups are there.
+/// Creates the container up to the point where only the exec of its process remains. Its cgroups already exist.
 pub(super) fn create(
     config: &KernelConfig,
     ids: OwnIds,
@@ -94,15 +94,15 @@ pub(super) fn create(
     spec::write(config, directory, None)?;
     let gate = config.state_dir.join(&config.id);
     fs::create_dir_all(&gate).map_err(|source| file_error("create", &gate, source))?;
-    let shut = Gate::make(&gate).map_err(|source| file_error("make a gate in", &gate, source))?;
+    let shut = Gate::make(&gate).map_err(|source| file_error("create the start barrier in", &gate, source))?;
     let bundle = furniture.bundle(plan, directory)?;
     let provided = Provided { streams: Some(streams(stdio, ids)?), copies: Some(furniture.copies) };
     let launched = beside(&config.rootfs.merged, || launch(&bundle, shut, provided))??;
     Ok(Made { waiting: Waiting { bundle, gate }, launched, memory_files })
 }
 
-/// Works in the directory in which the root file system lies. The container's root finds it from there: the way to it leads
-/// through directories that are closed to everybody but the host's.
+/// Runs `work` in the parent directory of the rootfs. The container's root user finds the rootfs from there: the
+/// absolute path crosses directories that only the host's root can enter.
 fn beside<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
     let place = merged.parent().unwrap_or(Path::new("/"));
     fs::set_permissions(place, Permissions::from_mode(0o711)).map_err(|source| file_error("open", place, source))?;
@@ -115,7 +115,9 @@ fn beside<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
 /// The user namespace in which the container's network is.
 fn users_of(network: &Namespace) -> Result<OwnedFd> {
     let Namespace::Path(path) = network else {
-        return Err(KernelError::Config("a container with ids of its own needs a network of its own".to_owned()));
+        return Err(KernelError::Config(
+            "a container with its own user namespace needs its own network namespace".to_owned(),
+        ));
     };
     let found = File::open(path).and_then(|namespace| sys::users_of(namespace.as_fd()));
     found.map_err(|source| file_error("find the user namespace of", path, source))
@@ -130,31 +132,31 @@ fn streams(stdio: Stdio, ids: OwnIds) -> Result<[OwnedFd; 3]> {
     Ok([stream(stdin)?, stream(stdout)?, stream(stderr)?])
 }
 
-/// Directories of the host as the container's ids show them, for this process alone and as long as this lives.
+/// Idmapped mounts over host directories, visible only to this process and unmounted on drop.
 struct Covered(Vec<PathBuf>);
 
 impl Drop for Covered {
     fn drop(&mut self) {
         for path in self.0.iter().rev() {
             if let Err(error) = umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-                tracing::warn!(%error, path = %path.display(), "still shown by a container's ids");
+                tracing::warn!(%error, path = %path.display(), "cannot unmount an idmapped directory");
             }
         }
     }
 }
 
-/// What is mounted in a container, in the order in which it is.
+/// Collects the container's mounts, in mount order.
 struct Furniture<'a> {
     config: &'a KernelConfig,
     ids: OwnIds,
     users: OwnedFd,
     mounts: Vec<bundle::Mount>,
-    /// Of each mount, what is copied for it of the host's.
+    /// For each mount, the cloned host mount, if any.
     copies: Vec<Option<OwnedFd>>,
 }
 
 impl Furniture<'_> {
-    /// Shows a copied mount's files by the container's ids.
+    /// Makes a cloned mount idmapped with the container's IDs.
     fn show(&self, path: &Path, copy: &OwnedFd) -> Result<()> {
         mount_api::change(copy.as_fd(), false, (libc::MOUNT_ATTR_IDMAP, 0), Some(self.users.as_fd()))
             .map_err(|source| KernelError::NoOwnIds { path: path.to_owned(), source })
@@ -183,13 +185,13 @@ impl Furniture<'_> {
         let _covered = self.cover(directories)?;
         let mounted = self.ids.as_root(|| mounts::mount_overlay(rootfs));
         mounted.map_err(|source| KernelError::System { call: "capset", source })?.map_err(|error| match error {
-            // Before Linux 5.19, it takes no layers that are shown by other ids.
+            // Before Linux 5.19, overlayfs does not accept idmapped layers.
             KernelError::Overlay { path, source } => KernelError::NoOwnIds { path, source },
             other => other,
         })
     }
 
-    /// What every container has, but where the user has something else.
+    /// Adds the default mounts, except where the user mounts something else.
     fn add_usual(&mut self) -> Result<()> {
         let config = self.config;
         let is_free =
@@ -241,7 +243,7 @@ impl Furniture<'_> {
         self.copies.push(Some(copy));
     }
 
-    /// What the user asks for.
+    /// Adds a mount requested by the user.
     fn add(&mut self, wanted: &Mount, warnings: &mut Vec<String>) -> Result<()> {
         let target = wanted.target.as_str();
         match &wanted.kind {
@@ -317,7 +319,7 @@ impl Furniture<'_> {
         Ok(())
     }
 
-    /// Files in memory are made as the container's: not every kernel can show these by other ids.
+    /// In-memory files are created with the container's mapped IDs: not every kernel supports idmapped tmpfs.
     fn add_memory_files(&mut self) -> Result<Option<MemoryFiles>> {
         let config = self.config;
         if config.memory_files.is_empty() {
@@ -326,7 +328,7 @@ impl Furniture<'_> {
         let own = |file: &MemoryFile| match self.ids.outside((file.uid, file.gid)) {
             Some((uid, gid)) => Ok(MemoryFile { uid, gid, ..file.clone() }),
             None => Err(KernelError::Config(format!(
-                "{} is to belong to {}:{}, whom the container does not have",
+                "the owner of {} ({}:{}) is outside the container's ID range",
                 file.target, file.uid, file.gid
             ))),
         };
@@ -378,7 +380,7 @@ impl Furniture<'_> {
             hooks: hooks.unwrap_or_default(),
             cgroup: config.cgroup.clone(),
             no_pivot: false,
-            // The last mile makes one.
+            // The pre-exec setup creates one.
             keeps_keyring: true,
         })
     }

@@ -1,4 +1,5 @@
-//! Paths inside a container, walked one component at a time from outside.
+//! Resolves paths inside a container from outside, one component at a time, safe against symbolic link attacks and
+//! races.
 //!
 //! The container may own every file below its root, and may change them while we walk (a volume
 //! shared with another container). So no path is ever handed to the kernel as a whole: each
@@ -46,7 +47,7 @@ pub(crate) enum Links {
 #[derive(Debug)]
 pub(crate) struct Root {
     fd: OwnedFd,
-    /// By which ids this process sees the files' owners, if not as the container does.
+    /// The ID mapping of file owners, if this process sees other IDs than the container does.
     pub(crate) ids: Option<OwnIds>,
 }
 
@@ -111,7 +112,7 @@ impl Root {
         }
     }
 
-    /// The path from this root on of what was walked to: where links have led, whatever they are called.
+    /// The real path of `found` relative to this root, with all links resolved.
     pub(crate) fn path_of(&self, found: &OwnedFd) -> io::Result<PathBuf> {
         let root = std::fs::read_link(descriptor_path(&self.fd))?;
         let path = std::fs::read_link(descriptor_path(found))?;

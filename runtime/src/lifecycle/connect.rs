@@ -1,6 +1,6 @@
-//! Networks that a container joins and leaves while it is there, whether it runs or not.
+//! Connects existing containers to networks and disconnects them, whether they are running or not.
 //!
-//! The kernel comes first and the record last: after a kill in between, the same again completes it.
+//! The kernel is changed first and the record last: after a kill in between, repeating the command completes it.
 
 use skep_net::{DnsPorts, Endpoint, Sandbox, SandboxId};
 
@@ -75,7 +75,7 @@ impl Runtime {
         })
     }
 
-    /// Notes the name of a network of this machine's that is asked for by its id, or the beginning of that.
+    /// Records the name of a local network that is given by its ID or an ID prefix.
     pub(crate) fn name_network(&self, endpoint: &mut EndpointConfig) {
         if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
             let name = self.net().networks().get(&endpoint.network).ok().map(|network| network.name);
@@ -83,7 +83,7 @@ impl Runtime {
         }
     }
 
-    /// What a network is known by: the id of this machine's own, whatever it was called.
+    /// The key that identifies a network: for a local one its ID, however it was referred to.
     fn network_id(&self, endpoint: &EndpointConfig) -> String {
         let local = if endpoint.overlay { None } else { self.net().networks().get(&endpoint.network).ok() };
         local.map_or_else(|| endpoint.network.clone(), |network| network.id.to_string())
@@ -149,7 +149,7 @@ impl Runtime {
         shared_files::change(&self.paths(&record.id).hosts(), |text| hosts::with_own(text, &gone, &own))
     }
 
-    /// Has the container ask for names where its networks have them. Its name server stays once it has one.
+    /// Points the container at the embedded DNS server for its networks. Once it has that server, it keeps it.
     fn renew_name_server(&self, record: &ContainerRecord, joined: &Joined) -> Result<()> {
         let paths = self.paths(&record.id);
         let mut launch = Launch::load(&paths)?;
@@ -163,7 +163,8 @@ impl Runtime {
             Ok(answer) => serde_json::from_slice(&answer).map_err(|_| Error::ShimLost(record.id.clone()))?,
             Err(Error::Refused(reason)) => {
                 // One of an earlier release, say.
-                tracing::warn!(container.id = %record.id, reason, "names of the network are known after a restart");
+                tracing::warn!(container.id = %record.id, reason, "the network's DNS names will only resolve after \
+                         the container is restarted");
                 return Ok(());
             }
             Err(error) => return Err(error),

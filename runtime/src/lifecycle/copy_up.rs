@@ -24,10 +24,10 @@ use crate::kernel::selinux;
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
 use crate::records::volume_options::Source;
 
-/// Fills the empty directory `data` of a volume with what is at `target` of the image, ownership and
-/// modes included: with all of it or, when killed, with nothing. An image without such a directory
-/// leaves the volume empty. In a volume that is `mounted` somewhere, the directory has to stay the same:
-/// there, one file comes after the other, beside whatever those who have mounted it put there meanwhile.
+/// Fills the empty directory `data` of a volume with the image's contents at `target`, including ownership and modes.
+/// This is atomic: a kill leaves it empty. An image without such a directory leaves the volume empty. If the volume is
+/// `mounted` somewhere, the directory cannot be replaced, so files are copied one by one, alongside whatever its users
+/// write meanwhile.
 ///
 /// # Errors
 /// The layers cannot be mounted, or a file cannot be copied.
@@ -71,8 +71,8 @@ pub(crate) fn fill_below(image: &Image, target: &str, data: &Path, subpath: &str
     copy_up(image, target, data.parent().unwrap_or(data), data, || empty_directory(data, subpath))
 }
 
-/// Fills a volume whose files are elsewhere, or `subpath` of it, if it is there and empty. It is mounted below `place`, for
-/// this alone, and only for an image that has something for it.
+/// Fills a volume backed by its own mount (or `subpath` of it), if it exists and is empty. It is mounted temporarily
+/// below `place`, and only if the image has something to copy.
 ///
 /// # Errors
 /// As [`fill`], or it cannot be mounted.
@@ -101,7 +101,8 @@ fn empty_directory(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
     Ok(is_empty.then_some(directory))
 }
 
-/// Copies into what `open` opens, if it does; `data` is what is said to be filled. The image is mounted below `place`.
+/// Copies into the directory that `open` returns, if any; `data` is the path for error messages. The image is mounted
+/// below `place`.
 fn copy_up(
     image: &Image,
     target: &str,

@@ -1,4 +1,4 @@
-//! `create`: from what a user asks to a container on disk.
+//! `create`: validates a container's configuration and writes the container to disk.
 //!
 //! Order, so that a kill at any point leaves something the next command sweeps: directory and
 //! lock → name → new-volumes.json → volumes → state.json → config.json. A directory without
@@ -27,10 +27,11 @@ use crate::records::state::ContainerState;
 use crate::records::volume_options::{Source, check_subpath};
 use crate::runtime::Runtime;
 
-/// Volumes that an image can ask for. All others wait while they are made, and everybody finds them in each list.
+/// Maximum number of volumes that an image can declare. Creating them blocks other volume operations, and they appear
+/// in every listing.
 const IMAGE_VOLUMES_MAX: usize = 256;
 
-/// A container that was made.
+/// A newly created container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Created {
     /// 64 hexadecimal digits.
@@ -49,8 +50,8 @@ impl Runtime {
         self.make(config, false)
     }
 
-    /// As [`Self::create`], for who starts it next. That waits for the disk on behalf of both: a power cut in between leaves no
-    /// container, or one that is said to have ended.
+    /// As [`Self::create`], for a caller that starts the container next. The start syncs to disk for both: a power cut
+    /// in between leaves no container, or one recorded as exited.
     ///
     /// # Errors
     /// As [`Self::create`].
@@ -61,7 +62,7 @@ impl Runtime {
     fn make(&self, config: &ContainerConfig, starts: bool) -> Result<Created> {
         let mut config = config.clone();
         network::normalise(&mut config);
-        // It stays where it was made, whatever cgroup later commands are told of.
+        // The cgroup parent is fixed at creation, whatever later commands are configured with.
         let parent = config.cgroup_parent.as_ref().unwrap_or(&self.roots().cgroup_parent);
         config.cgroup_parent = Some(cgroup_below_root(parent)?);
         let (image, _lease) = self.images().resolve_pinned(&config.image)?;
@@ -141,7 +142,7 @@ impl Runtime {
             .try_for_each(|point| self.provide(point, image))
             .and_then(|()| self.enter(ContainerRecord { mounts: points, ..record }, starts));
         if outcome.is_ok() && !anonymous.is_empty() {
-            // Beside a record it counts for nothing.
+            // The file is ignored once the record exists.
             files::remove_file(&note).ok();
         }
         outcome
@@ -172,8 +173,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// The mounts asked for, with those of other containers, of which the last one counts. Volumes without a name give way
-    /// to them, as an image's do.
+    /// The requested mounts plus those from `--volumes-from`, where the last one wins. These replace anonymous volumes,
+    /// as they replace an image's.
     fn wanted_mounts(&self, config: &ContainerConfig) -> Result<Vec<MountPoint>> {
         let mut points = Vec::new();
         for MountSpec { kind, target, read_only } in &config.mounts {
@@ -204,7 +205,7 @@ impl Runtime {
         Ok(points)
     }
 
-    /// Finds the image that is mounted, and keeps it.
+    /// Resolves the image of an image mount and takes a lease on it.
     fn pin_image(&self, point: &mut MountPoint) -> Result<Option<Lease>> {
         let MountType::Image { source, id, .. } = &mut point.kind else { return Ok(None) };
         let (image, lease) = self.images().resolve_pinned(if id.is_empty() { source } else { id })?;
@@ -213,7 +214,8 @@ impl Runtime {
         Ok(Some(lease))
     }
 
-    /// Fills the volume of a mount from the image if its files are elsewhere. What is in memory would be gone at once.
+    /// Fills a volume backed by its own mount from the image. A tmpfs volume is skipped: it would lose the files at
+    /// once.
     fn fill_elsewhere(&self, point: &MountPoint, image: &Image, id: &str) -> Result<()> {
         let MountType::Volume { name, no_copy: false, options, subpath, .. } = &point.kind else { return Ok(()) };
         let source = match self.volumes().get(name) {
@@ -272,7 +274,7 @@ fn name_volume(point: &mut MountPoint) -> Option<String> {
 fn add_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Result<()> {
     if image.volumes.len() > IMAGE_VOLUMES_MAX {
         return Err(Error::InvalidConfig(format!(
-            "the image asks for {} volumes, and {IMAGE_VOLUMES_MAX} are all that one can have: build it with fewer",
+            "the image declares {} volumes, but the limit is {IMAGE_VOLUMES_MAX}: rebuild it with fewer",
             image.volumes.len()
         )));
     }
@@ -291,7 +293,7 @@ fn add_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Result<()> 
     Ok(())
 }
 
-/// Sees to it that what containers have of the host's is there, at each start again: what is in memory goes with a reboot.
+/// Ensures that the bind sources exist on the host. Runs at every start, because sources on a tmpfs vanish at reboot.
 pub(crate) fn provide_sources(roots: &Roots, mounts: &[MountPoint]) -> Result<()> {
     mounts.iter().try_for_each(|point| match &point.kind {
         MountType::Bind { source, create_source, .. } => provide_source(roots, source, point.read_only, *create_source),
@@ -312,7 +314,7 @@ fn provide_source(roots: &Roots, source: &Path, read_only: bool, create: bool) -
     }
 }
 
-/// What is wrong with a mount wherever it is made.
+/// Validates a mount, independently of the host.
 fn check_mount(mount: &MountSpec) -> Result<()> {
     match &mount.kind {
         MountType::Volume { name, options, subpath, .. } => {
@@ -331,7 +333,7 @@ fn claim(paths: &ContainerPaths) -> Result<FileLock> {
         files::make_directory(&paths.directory)?;
         match FileLock::exclusive(&paths.lock()) {
             Ok(lock) => return Ok(lock),
-            // Whoever sweeps came first, and took it for half made.
+            // A concurrent cleanup removed the directory as half-created.
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error.into()),
         }
@@ -339,7 +341,7 @@ fn claim(paths: &ContainerPaths) -> Result<FileLock> {
 }
 
 impl ContainerConfig {
-    /// Refuses what could be made on no machine, from whatever image.
+    /// Rejects a configuration that is invalid on every host and for every image.
     ///
     /// # Errors
     /// As [`Runtime::create`].
@@ -352,7 +354,7 @@ impl ContainerConfig {
     }
 }
 
-/// Everything that can be wrong without looking at the machine.
+/// The checks that do not depend on the host.
 fn validate(config: &ContainerConfig) -> Result<()> {
     let invalid = |message: String| Err(Error::InvalidConfig(message));
     resolve::security(config)?;

@@ -1,4 +1,4 @@
-//! Who has to run before whom.
+//! Start order of containers that depend on each other through shared namespaces or links.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +6,8 @@ use crate::records::config::{ContainerConfig, ContainerRecord, NetworkMode};
 use crate::runtime::Runtime;
 
 impl Runtime {
-    /// Names may become others': those whose namespaces a new container shares are known by their ids from here on. Whoever is not
-    /// there yet is missed at the start.
+    /// Replaces the names of containers whose namespaces a new container shares with their IDs, because names can be
+    /// reused. A container that does not exist yet is reported at start.
     pub(super) fn name_shared_by_ids(&self, config: &mut ContainerConfig) {
         if let NetworkMode::Container(other) = &mut config.network
             && let Ok(id) = self.resolve(other)
@@ -22,7 +22,8 @@ impl Runtime {
     }
 }
 
-/// The containers, those first whose namespaces others join or to which they are linked. In a circle somebody is first.
+/// Sorts containers so that each comes after those whose namespaces it joins or that it links to. A cycle is broken
+/// arbitrarily.
 pub(super) fn in_order(records: Vec<ContainerRecord>) -> Vec<ContainerRecord> {
     let mut order = Vec::with_capacity(records.len());
     let mut seen = BTreeSet::new();

@@ -81,7 +81,7 @@ pub(crate) fn split_extra(line: &str) -> Option<(&str, &str)> {
     (known && !name.is_empty() && !name.contains(char::is_whitespace)).then_some((name, address))
 }
 
-/// What the user says about DNS.
+/// The user's DNS options.
 #[derive(Debug, Default)]
 pub(crate) struct Dns<'a> {
     pub(crate) servers: &'a [IpAddr],
@@ -100,7 +100,7 @@ pub(crate) enum Resolver {
     Host,
 }
 
-/// Whether a host asks nobody but the stub of systemd-resolved (systemd-resolved.service(8)).
+/// Whether the host's only name server is the systemd-resolved stub (systemd-resolved.service(8)).
 pub(crate) fn is_stub(host: &str) -> bool {
     let servers = ResolvConf::parse(host).servers;
     !servers.is_empty() && servers.iter().all(|server| server.address == IpAddr::from([127, 0, 0, 53]))

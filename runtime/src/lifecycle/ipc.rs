@@ -1,4 +1,4 @@
-//! `/dev/shm`, which goes with the IPC namespace: who shares the one shares the other.
+//! Sets up a container's `/dev/shm`. Containers that share an IPC namespace also share `/dev/shm`.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::launch::Launch;
 use crate::records::config::ContainerRecord;
 use crate::runtime::Runtime;
 
-/// Bytes where nothing else is asked for, docker's.
+/// Docker's default size, in bytes.
 const SIZE: u64 = 64 << 20;
 
 impl Runtime {

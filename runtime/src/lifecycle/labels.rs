@@ -1,4 +1,4 @@
-//! What SELinux calls a container's files on this machine.
+//! SELinux labels of a container and its files.
 
 use crate::error::{Error, Result};
 use crate::kernel::selinux::{self, Labels};
@@ -14,8 +14,8 @@ impl Runtime {
         Ok(selinux::labels(&record.id, &options))
     }
 
-    /// The labels of a container that is being started, and of what it brings from the host: its own files, so that what is
-    /// written beside them is labelled alike, and the directories that it is to have to itself (`Z`) or with others (`z`).
+    /// Labels the files of a starting container and returns its labels. This covers its own directory, so that new
+    /// files there inherit the label, and bind sources marked private (`Z`) or shared (`z`).
     pub(super) fn label_files(&self, record: &ContainerRecord) -> Result<Option<Labels>> {
         let Some(labels) = self.labels(record)? else { return Ok(None) };
         let directory = self.paths(&record.id).directory;

@@ -1,7 +1,8 @@
-//! Other containers by names that one container alone knows them by (`--link`).
+//! Container links (`--link`): aliases for other containers that only the linking container sees.
 //!
-//! Where a network has names, its name server knows these, too. The default bridge has none: there, lines of /etc/hosts
-//! lead to the others, and variables say where they are and what they are told, as docker has them.
+//! On a network with DNS, the embedded DNS server resolves the aliases. The default bridge has no DNS: there, as in
+//! Docker, /etc/hosts entries point to the linked containers, and environment variables give their addresses and their
+//! own environment.
 
 use std::net::IpAddr;
 
@@ -63,7 +64,8 @@ impl Runtime {
         })
     }
 
-    /// Refuses links on the default bridge to what is not there. They follow who is meant, whatever his name becomes.
+    /// Rejects default-bridge links to containers that do not exist. Stores the target's ID, so a link survives a
+    /// rename.
     pub(crate) fn resolve_links(&self, config: &mut ContainerConfig) -> Result<()> {
         for endpoint in config.endpoints.iter_mut().filter(|endpoint| !endpoint.links.is_empty()) {
             if self.has_names(endpoint)? {
@@ -142,7 +144,7 @@ impl Runtime {
         names
     }
 
-    /// Who starts again has to find those that are linked to it.
+    /// Records the reverse link, so that a restarted container can find the containers linked to it.
     fn note_link(&self, id: &str, from: &str) -> Result<()> {
         let directory = self.paths(id).linked_from();
         files::make_directory(&directory)?;
@@ -150,7 +152,8 @@ impl Runtime {
         std::fs::write(&path, []).map_err(Error::file("write", path))
     }
 
-    /// Tells those that are linked to a container where it is now. None of them keeps it from starting.
+    /// Updates /etc/hosts of the containers linked to this one with its new address. A failure does not prevent the
+    /// start.
     pub(crate) fn renew_links(&self, record: &ContainerRecord, joined: &Joined) {
         let Ok(entries) = std::fs::read_dir(self.paths(&record.id).linked_from()) else { return };
         let is_default =
@@ -159,7 +162,7 @@ impl Runtime {
         let Some(address) = legs.find(is_default).map(|leg| leg.address.addr().into()) else { return };
         for id in entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()) {
             if let Err(error) = self.renew_link(&id, record, address) {
-                tracing::warn!(container.id = %id, %error, "not told where a container is that it is linked to");
+                tracing::warn!(container.id = %id, %error, "cannot update the address of a linked container in /etc/hosts");
             }
         }
     }
@@ -174,7 +177,7 @@ impl Runtime {
     }
 }
 
-/// What docker says of a linked container: its ports, its name and its own variables.
+/// Docker's environment variables for a linked container: its ports, its name and its own environment.
 fn variables(alias: &str, own_name: &str, address: IpAddr, other: &ContainerRecord) -> Vec<String> {
     let prefix = alias.to_uppercase().replace('-', "_");
     let exposed = other.resolved.exposed_ports.iter();

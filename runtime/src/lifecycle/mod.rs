@@ -1,4 +1,4 @@
-//! The way of a container: made, started, stopped, removed, and healed after a kill. A file for each verb.
+//! The container lifecycle: create, start, stop, remove, and recovery after a kill. One file for each operation.
 
 mod connect;
 pub(crate) mod copy_up;

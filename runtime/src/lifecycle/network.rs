@@ -1,4 +1,4 @@
-//! A container's networks: what it asked for → what [`skep_net::Net`] is told → what came of it.
+//! Sets up a container's networks: converts its configuration to a request for [`skep_net::Net`] and holds the result.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -28,9 +28,9 @@ pub(crate) struct Joined {
     pub(crate) sandbox: Option<Sandbox>,
     /// What `host-gateway` means in /etc/hosts.
     pub(crate) host_gateway: Option<Ipv4Addr>,
-    /// Networks whose containers have names.
+    /// Networks with DNS.
     named: Vec<NetworkId>,
-    /// No network leads out: all are internal, or it has left the last.
+    /// No network has external access: all are internal, or the container has left its last one.
     internal: bool,
     /// What comes along with another container's network.
     pub(crate) shared: Option<Shared>,
@@ -49,13 +49,13 @@ impl Joined {
         !self.named.is_empty()
     }
 
-    /// Own addresses, in order, at which others of its networks find it. A task that is on none but the routing mesh's has
-    /// those at which that reaches it.
+    /// The addresses at which other containers on its networks reach it, in order. A task that is only on the ingress
+    /// network gets those at which the routing mesh reaches it.
     pub(crate) fn addresses(&self, config: &ContainerConfig) -> Vec<IpAddr> {
         self.sandbox.as_ref().map_or_else(Vec::new, |sandbox| own_addresses(sandbox, config))
     }
 
-    /// Those of its published ports that are meant, as they are on the host.
+    /// The host side of the published ports that match the predicate.
     pub(crate) fn host_ports(&self, is_meant: impl Fn(&BoundPort) -> bool) -> Vec<HostPort> {
         let ports = self.sandbox.iter().flat_map(|sandbox| &sandbox.ports).filter(|port| is_meant(port));
         ports.map(|port| (port.host_ip, port.host_port, port.protocol)).collect()
@@ -193,8 +193,8 @@ impl Runtime {
         })
     }
 
-    /// Leads other published ports of the swarm's routing mesh to a container by its leg on `network`; what is connected
-    /// stays so.
+    /// Replaces the routing mesh ports that are forwarded to a container's endpoint on `network`. Established
+    /// connections are kept.
     ///
     /// # Errors
     /// There is no such container, or the kernel refuses.
@@ -224,7 +224,7 @@ impl Runtime {
                     "the namespace of container {} is not mounted",
                     skep_common::names::short_id(id.as_str())
                 ),
-                remedy: if repaired { String::new() } else { "`--repair`, or restart the container".to_owned() },
+                remedy: if repaired { String::new() } else { "use `--repair`, or restart the container".to_owned() },
                 repaired,
                 silent_node: None,
             }
@@ -234,12 +234,12 @@ impl Runtime {
         Ok(findings)
     }
 
-    /// Has the namespaces of containers that run found by their names again, where somebody has taken those away: a repair would
-    /// take their links for left over. What cannot be done is told in the log.
+    /// Remounts the network namespaces of running containers whose mounts were removed from outside: a repair would
+    /// otherwise treat their links as stale. Failures are logged.
     pub fn restore_namespaces(&self) {
         for (id, namespace) in self.lost_namespaces() {
             if let Err(error) = self.net().provide_namespace(&id, || Ok(namespace)) {
-                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "its network cannot be repaired");
+                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot restore the container's network namespace");
             }
         }
     }
@@ -260,7 +260,8 @@ impl Runtime {
         match network.driver {
             driver if driver.is_joined() => Ok(network),
             _ if network.config_only => Err(Error::InvalidConfig(format!(
-                "network {name} only keeps settings: join one that is made from it (network create --config-from {name})",
+                "network {name} is config-only: connect to a network created from it (network create --config-from \
+                 {name})",
                 name = network.name
             ))),
             _ => Err(Error::InvalidConfig(format!(
@@ -270,8 +271,8 @@ impl Runtime {
         }
     }
 
-    /// The network that another container has, under the name it has: a process' number may be
-    /// another's by the time the restart policy makes the next life.
+    /// Another container's network namespace, by its mounted path: its PID may have been reused by the time the restart
+    /// policy starts the next run.
     fn shared_network(&self, other: &str) -> Result<(Namespace, Shared)> {
         let (record, state) = self.record(other)?;
         let launch = Launch::find(&self.paths(&record.id))?;
@@ -297,7 +298,7 @@ fn own_addresses(sandbox: &Sandbox, config: &ContainerConfig) -> Vec<IpAddr> {
     found.into_iter().flat_map(Endpoint::addresses).collect()
 }
 
-/// Where the container reaches this machine: by its way out, or else by the bridge it is on.
+/// The address at which the container reaches the host: its default gateway, or else that of its bridge.
 fn host_gateway(sandbox: &Sandbox) -> Option<Ipv4Addr> {
     let behind = || sandbox.endpoints.iter().filter(|leg| leg.parent.is_none());
     let out = behind().find(|leg| leg.default_route);

@@ -1,4 +1,4 @@
-//! What a kill -9 left, put right by the next command.
+//! Crash recovery: the next command repairs what a kill -9, a power cut or a reboot left behind.
 //!
 //! | killed | left | healed into |
 //! |---|---|---|
@@ -9,8 +9,8 @@
 //! | the disk's power | damaged state.json | exited 255; as after the end of its shim |
 //! | the machine | state "running" of another boot | exited 255; started again by `recover`, or removed if it was to be at its end |
 //!
-//! Invariant: whoever heals holds the container's lock; a container whose lock is held by another
-//! process is that process' business.
+//! Invariant: a process that repairs a container holds its lock; a container locked by another process is left to that
+//! process.
 
 use crate::records::state::KILLED;
 use std::collections::BTreeSet;
@@ -35,9 +35,9 @@ use crate::records::restart_policy::wanted as restart_wanted;
 use crate::records::state::{ContainerState, Status};
 use crate::runtime::Runtime;
 
-/// Exit code of a container that the machine's end took along (as docker has it).
+/// Exit code of a container that was running when the host went down (as in Docker).
 const LOST: i32 = 255;
-/// How old a directory without a lock has to be.
+/// Minimum age at which a directory without a lock file counts as abandoned.
 const MOMENT: Duration = Duration::from_secs(60);
 
 /// The containers of a node as they were found.
@@ -84,7 +84,7 @@ impl Runtime {
         Ok(found)
     }
 
-    /// As [`Self::record`], for who asks for it again and again: only what has changed is read.
+    /// As [`Self::record`], but cached for repeated calls: only changed files are read.
     ///
     /// # Errors
     /// As of [`Self::record`].
@@ -130,7 +130,7 @@ impl Runtime {
         let record = match files::load::<ContainerRecord>(&self.paths(id).record()) {
             Ok(record) => record?,
             Err(error) => {
-                tracing::warn!(container.id = %id, %error, "container left out");
+                tracing::warn!(container.id = %id, %error, "skipping a container whose record cannot be read");
                 return None;
             }
         };
@@ -138,7 +138,7 @@ impl Runtime {
             Ok(state) if healed.is_err() => self.unhealed(id, state?),
             Ok(state) => state?,
             Err(error) => {
-                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "state not known");
+                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot read the container's state");
                 unknown_state(&record)
             }
         };
@@ -163,7 +163,7 @@ impl Runtime {
         let (mut failed, mut waiting) = (Vec::new(), Vec::new());
         let wanted = self.recovery_plan(&boot)?;
         let mut records = self.records()?;
-        // Who takes any address would take those that others have asked for.
+        // Containers with static addresses start first, so that dynamic allocation does not take them.
         records.sort_by_key(|record| {
             !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
         });
@@ -172,7 +172,7 @@ impl Runtime {
                 failed.push((record, error));
             }
         }
-        // One may have missed what another brings, or a disk that is there by now.
+        // Retry once: a container may have lacked something that another provides, or a disk that is mounted by now.
         let again = |record: &ContainerRecord| self.launch(&record.id, None, true, StartOptions::default());
         failed.retain(|(record, _)| !wanted.contains(&record.id) || again(record).is_err());
         if !waiting.is_empty() {
@@ -188,7 +188,7 @@ impl Runtime {
         let id = &record.id;
         self.heal_one(id)?;
         let state = self.state(id)?;
-        // As docker, also one that is not said to have run: nobody has waited for the disk to know that.
+        // As in Docker, this includes one not recorded as having run: that state is not synced to disk.
         if record.config.auto_remove && state.as_ref().is_none_or(|state| state.boot_id != boot) {
             return match self.lock(id) {
                 Ok(_lock) => self.tear_down(id, true),
@@ -218,7 +218,7 @@ impl Runtime {
         let Some(ids) = files::load::<Vec<String>>(&path)? else { return Ok(0) };
         let (boot, mut left) = (skep_common::procfs::boot_id(), Vec::new());
         for id in &ids {
-            // Removed meanwhile, or somebody has started it.
+            // Removed or started meanwhile.
             let Some(state) = self.state(id)?.filter(|state| state.boot_id != boot) else { continue };
             let Ok((record, _)) = self.record(id) else { continue };
             if self.has_to_wait(&record, &left) {
@@ -226,7 +226,7 @@ impl Runtime {
             } else if !state.status.is_active()
                 && let Err(error) = self.launch(id, None, true, StartOptions::default())
             {
-                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "not started after a reboot");
+                tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot start the container after a reboot");
             }
         }
         match left.len() {
@@ -245,8 +245,8 @@ impl Runtime {
             || dependencies::needs(record).into_iter().any(waits)
     }
 
-    /// The containers that are to be started. On disk before the first of them is healed: whoever goes on
-    /// after a kill could not tell any more which of them ran.
+    /// The containers to start. The list is stored before the first is repaired: after a kill, the next process could
+    /// no longer tell which of them were running.
     fn recovery_plan(&self, boot: &str) -> Result<Vec<String>> {
         let path = self.roots().recovery_plan();
         match files::load::<(String, Vec<String>)>(&path) {
@@ -260,7 +260,7 @@ impl Runtime {
                 RestartPolicy::No => false,
                 RestartPolicy::Always => before.status != Status::Created,
                 RestartPolicy::UnlessStopped => before.status != Status::Created && !before.stopped_by_user,
-                // A machine that goes down in order has the end on record, and has put off what follows from it.
+                // In a clean shutdown the exit is recorded and the restart is deferred.
                 policy @ RestartPolicy::OnFailure(_) if before.status == Status::Exited => {
                     !before.stopped_by_user && restart_wanted(policy, before.exit_code, before.restart_count)
                 }
@@ -313,8 +313,8 @@ impl Runtime {
         outcome
     }
 
-    /// Whether nobody works on a directory that has neither config.json nor lock: whoever makes or
-    /// removes a container needs but a moment for the step.
+    /// Whether a directory with neither config.json nor a lock file is abandoned: create and remove pass through that
+    /// state only briefly.
     fn is_abandoned(&self, id: &str) -> bool {
         let paths = self.paths(id);
         let modified = fs::metadata(&paths.directory).and_then(|status| status.modified());
@@ -341,7 +341,7 @@ impl Runtime {
         Ok(self.is_left(id, &state, &boot, ProcessId::is_alive, || self.is_transient(id)))
     }
 
-    /// Whether whoever minded a container in this state was killed.
+    /// Whether the process responsible for a container in this state was killed.
     fn is_left(
         &self,
         id: &str,
@@ -352,7 +352,7 @@ impl Runtime {
     ) -> bool {
         match state.shim {
             Some(shim) => state.boot_id != boot || !is_alive(shim),
-            // One that is to be removed at its end is gone, unless whoever removes it was killed.
+            // An auto-remove container is gone after its exit, unless the process removing it was killed.
             None => {
                 let ended = state.status == Status::Exited && state.started_at.is_some();
                 state.status.is_active()
@@ -389,7 +389,7 @@ impl Runtime {
         if let Some(init) = state.init.filter(|_| !rebooted)
             && let Err(error) = process::signal(init, libc::SIGKILL)
         {
-            tracing::warn!(container.id = %id, %error, "its first process cannot be ended");
+            tracing::warn!(container.id = %id, %error, "cannot kill the container's init process");
         }
         self.tear_down(id, remove)?;
         if remove {
@@ -428,23 +428,23 @@ impl Runtime {
         Ok(resumes)
     }
 
-    /// How a container has ended, if the shim that `state` names could not put that on record.
+    /// The container's exit state from the fallback file, if the shim that `state` names could not write state.json.
     fn last_word(&self, id: &str, state: &ContainerState) -> Option<ContainerState> {
         let ended = files::load::<ContainerState>(&self.roots().ended().join(id)).ok()??;
         (ended.shim == state.shim && ended.boot_id == state.boot_id).then_some(ContainerState { shim: None, ..ended })
     }
 
-    /// One that stays does no harm: it counts for no other shim.
+    /// A leftover file is harmless: it matches no other shim.
     pub(crate) fn forget_last_word(&self, id: &str) {
         files::remove_file(&self.roots().ended().join(id)).ok();
     }
 
-    /// How a container stands that cannot be healed.
+    /// The state to report for a container that cannot be repaired.
     pub(crate) fn unhealed(&self, id: &str, state: ContainerState) -> ContainerState {
         self.last_word(id, &state).unwrap_or_else(|| presumed(state))
     }
 
-    /// Says in the journal what the shim could not.
+    /// Writes the `die` event that the shim could not.
     fn tell_end(&self, record: &ContainerRecord, state: &ContainerState, exit_code: i32) {
         let seconds = state.started_at.map_or(0, |started| process::now().duration_since(started).as_secs());
         let said = [("exitCode", &*exit_code.to_string()), ("execDuration", &*seconds.to_string())];
@@ -535,7 +535,8 @@ impl Runtime {
     }
 }
 
-/// Where its shim has left no word: without its processes a container has ended, by the code that healing is going to give it.
+/// The state to assume if the shim left no exit record: a container without processes has exited, with the code that
+/// recovery will give it.
 fn presumed(state: ContainerState) -> ContainerState {
     let rebooted = state.boot_id != skep_common::procfs::boot_id();
     let lives = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
@@ -548,7 +549,7 @@ fn presumed(state: ContainerState) -> ContainerState {
         shim: None,
         exit_code: if rebooted { LOST } else { KILLED },
         finished_at: Some(process::now()),
-        error: "how the container has ended could not be put on record".to_owned(),
+        error: "the container's exit status could not be recorded".to_owned(),
         ..state
     }
 }

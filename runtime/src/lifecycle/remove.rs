@@ -1,4 +1,4 @@
-//! `rm` and `rename`.
+//! Removes and renames containers (`rm` and `rename`).
 //!
 //! Order of a removal, so that it can be carried on: config.json → removing.json, or with its
 //! anonymous volumes removing-volumes.json (from here on the container is gone for everyone) →
@@ -71,7 +71,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Removes a container that cannot be healed: it cannot be read what it is, or not be put on record how it stands.
+    /// Removes a container that cannot be repaired: its record cannot be read, or its state cannot be written.
     fn remove_damaged(&self, id: &str, options: &RemoveOptions) -> Result<()> {
         let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0), for_removal: true };
         if let Ok(stream) = self.request(id, &stop) {
@@ -118,11 +118,12 @@ impl Runtime {
         }
     }
 
-    /// Removes a container's files; what a killed predecessor began is carried on as it was meant.
+    /// Removes a container's files. A removal that was killed is resumed with its original options.
     pub(crate) fn delete_files(&self, id: &str, volumes: bool) -> Result<()> {
         let paths = self.paths(id);
         if paths.record().exists() {
-            // Before the record goes: who carries on would take the container for half made, and its volumes for unused.
+            // Before the record goes: a resumed removal would treat the container as half-created and its volumes as
+            // unused.
             files::remove_file(&paths.new_volumes())?;
         } else if let Ok(Some(names)) = files::load::<Vec<String>>(&paths.new_volumes()) {
             names.iter().for_each(|name| self.volumes().discard(name));

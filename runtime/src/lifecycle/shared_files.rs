@@ -1,5 +1,5 @@
-//! /etc/hosts and /etc/resolv.conf of a container that runs: mounted there, so written to in their place, and the container's
-//! to write to as well.
+//! Reads and updates /etc/hosts and /etc/resolv.conf of a running container. They are bind-mounted, so they are written
+//! in place, and the container can write to them too.
 
 use std::fs::File;
 use std::io::Read;
@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 /// None of them has reason to be longer.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The file's text; `None` where the container has made something else of it.
+/// The file's text; `None` if the container has made it too large or not UTF-8.
 pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
@@ -18,10 +18,10 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     Ok(String::from_utf8(bytes).ok().filter(|_| length as u64 <= BYTES_MAX))
 }
 
-/// Gives the file another text; it stays as it is where the container has made something else of it.
+/// Rewrites the file, unless the container has made it too large or not UTF-8.
 pub(crate) fn change(path: &Path, change: impl FnOnce(&str) -> String) -> Result<()> {
     let Some(text) = read(path)? else {
-        tracing::warn!(path = %path.display(), "the container has made something else of it: not changed");
+        tracing::warn!(path = %path.display(), "file not updated: the container has made it too large or not UTF-8");
         return Ok(());
     };
     let changed = change(&text);

@@ -1,4 +1,4 @@
-//! Takes everything of a node out of the kernel, for `system uninstall`.
+//! Removes all of a node's kernel state, for `system uninstall`.
 
 use crate::error::Result;
 use crate::kernel::CgroupPath;

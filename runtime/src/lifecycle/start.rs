@@ -1,8 +1,8 @@
 //! `start`: gives a container its network and its files, and hands it to a new shim.
 //!
-//! Called by `cli` and the swarm's executor, from any thread. The container's lock is held from
-//! before the first change until the shim has put its name into state.json: the lock's descriptor
-//! travels to the shim, so that there is no moment at which a kill leaves both out.
+//! Called by `cli` and the swarm's executor, from any thread. The container's lock is held from before the first change
+//! until the shim has recorded itself in state.json. The lock's descriptor is passed to the shim, so that a kill never
+//! leaves the container both unlocked and without a recorded shim.
 
 use crate::records::state::SETTLE_PATIENCE;
 use std::io::{self, BufRead, BufReader, ErrorKind};
@@ -48,10 +48,10 @@ use crate::streams::control::{self, Order, StartReport};
 use crate::streams::early_attach;
 use crate::streams::session::Session;
 
-/// How often it is looked whether a shim that has not reported yet is there.
+/// How often to check that a shim that has not reported yet is still alive.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a container is given when it is started, and is nowhere on a disk.
+/// Start parameters that are never written to disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StartOptions<'a> {
     /// What its files in memory hold, in their order.
@@ -142,12 +142,12 @@ impl Runtime {
     fn start_failed(&self, record: &ContainerRecord, error: Error) -> Error {
         let error = match error {
             Error::Start { .. } => error,
-            // It comes, or comes back: whoever starts a task tries again.
+            // The overlay network will appear or come back: the task's starter retries.
             Error::Network(ref cause)
                 if matches!(**cause, skep_net::Error::OverlayNotHere { .. }) && !record.config.auto_remove =>
             {
                 if let Err(failure) = self.tear_down(&record.id, false) {
-                    tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "not everything was undone");
+                    tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "cannot fully clean up after a failed start");
                 }
                 return error;
             }
@@ -164,7 +164,7 @@ impl Runtime {
             return error;
         }
         if let Err(failure) = self.tear_down(&record.id, record.config.auto_remove) {
-            tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "not everything was undone");
+            tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "cannot fully clean up after a failed start");
         }
         if !record.config.auto_remove {
             let mut state = self.state(&record.id).ok().flatten().unwrap_or_default();
@@ -390,8 +390,8 @@ impl Runtime {
         })
     }
 
-    /// What docker gives every container: the file by which programs know that they are in one, the list of what is mounted, and
-    /// what is mounted onto. It is there as a whole or not at all: nothing may change below an overlay.
+    /// The base layer that Docker gives every container: `/.dockerenv`, `/etc/mtab` and the mount points. It is created
+    /// atomically, because nothing may change below an overlay.
     fn scaffold(&self, paths: &ContainerPaths) -> Result<PathBuf> {
         let directory = self.roots().scaffold();
         if !directory.exists() {
@@ -406,7 +406,7 @@ impl Runtime {
             files::replace_for_now(&new.join(".dockerenv"), b"", 0o755)?;
             symlink("/proc/mounts", new.join("etc/mtab")).map_err(Error::file("write to", &new))?;
             match std::fs::rename(&new, &directory) {
-                // Somebody was quicker.
+                // Another process created it first.
                 Err(_) if directory.exists() => files::remove_tree(&new)?,
                 renamed => renamed.map_err(Error::file("rename", new))?,
             }
@@ -462,7 +462,7 @@ impl Runtime {
         let own = own.map(|(source, target)| FileBind { source, target: target.to_owned(), read_only: false });
         let generated = joined.shared.as_ref().map_or(own.to_vec(), |shared| shared.files.clone());
         let replaced = |file: &FileBind| record.mounts.iter().any(|point| point.target == file.target);
-        // Whosever they are: as the container's root file system.
+        // Read-only if the root file system is, whichever container owns the files.
         let as_root = |file: FileBind| FileBind { read_only: record.config.read_only, ..file };
         generated.into_iter().filter(|file| !replaced(file)).map(as_root).collect()
     }
@@ -548,8 +548,8 @@ impl Runtime {
         self.state(id).ok().flatten()?.shim
     }
 
-    /// Waits until a container that neither runs nor is without a shim is one or the other: its
-    /// shim is about to go, or (when the starter was killed) about to start it. The lock is held.
+    /// Waits while a container has a shim but is not running: the shim is about to exit or, if the starter was killed,
+    /// about to start it. The lock is held.
     pub(crate) fn settle(&self, id: &str) -> Result<Option<ContainerState>> {
         let deadline = Instant::now() + SETTLE_PATIENCE;
         let mut pause = Duration::from_millis(1);
@@ -568,13 +568,13 @@ impl Runtime {
     }
 }
 
-/// Reads a shim's report; there is none of one that is `lost`. Its end of the socket does not tell: the container's first
-/// process has a copy until its program runs, and may wait for the shim without end.
+/// Reads a shim's report; a shim that is `lost` sends none. EOF cannot be relied on: the container's first process
+/// holds a copy of the socket until it execs, and may wait for the shim forever.
 fn read_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io::Result<Vec<u8>> {
     socket.set_read_timeout(Some(LOOK_INTERVAL))?;
     let (mut reader, mut line) = (BufReader::new(socket), Vec::new());
     loop {
-        // Looked at first: what it had to say it has said before its end.
+        // Checked before reading: a shim writes its report before it exits.
         let lost = is_lost();
         match reader.read_until(b'\n', &mut line) {
             Err(error) if error.kind() == ErrorKind::WouldBlock && !lost => {}
@@ -587,13 +587,13 @@ fn read_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io::Result<Ve
 /// A container that was started.
 #[derive(Debug, Default)]
 pub(crate) struct Launched {
-    /// `None` when nobody wants one, or the container runs already.
+    /// `None` if no attach was requested, or the container is already running.
     session: Option<Session>,
     /// What the user should know.
     warnings: Vec<String>,
 }
 
-/// What a container's name server is asked at.
+/// The listening sockets of a container's embedded DNS server.
 pub(crate) struct DnsSockets {
     pub(crate) udp: OwnedFd,
     pub(crate) tcp: OwnedFd,
@@ -604,7 +604,7 @@ impl DnsSockets {
     /// Opens them in a container's network namespace.
     ///
     /// # Errors
-    /// It cannot be entered, or nobody can listen there.
+    /// The namespace cannot be entered, or the sockets cannot be bound.
     pub(crate) fn open(namespace: &Path) -> Result<Self> {
         let local = (Ipv4Addr::new(127, 0, 0, 11), 0);
         let opened = skep_net::in_namespace(namespace, || -> io::Result<(UdpSocket, TcpListener)> {

@@ -1,4 +1,4 @@
-//! What is asked of a container's shim: stop, kill, pause, wait, resize.
+//! Requests to a container's shim: stop, kill, restart, pause, wait, resize and update.
 
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, AsRawFd};
@@ -27,7 +27,7 @@ use crate::streams::control::{self, Ended, Request, kind};
 
 /// How long a container may take to end after SIGKILL, as docker has it.
 pub(super) const KILL_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a shim may take to answer: less than others wait for the container's lock, which the one who asks may hold.
+/// Timeout for a shim's response. Shorter than the timeout for the container's lock, which the caller may hold.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
 
 /// How to stop.
@@ -44,15 +44,15 @@ pub struct StopOptions {
 pub struct Update {
     /// Limits; what is `None` stays. Those of block devices take the place of all of their kind.
     pub limits: Limits,
-    /// What no block device is limited in any more.
+    /// The kinds of block device limits to remove.
     pub unlimited: Vec<BlockLimitKind>,
     /// Restart policy.
     pub restart: Option<RestartPolicy>,
 }
 
 impl Runtime {
-    /// Stops a container: its signal, patience, SIGKILL. Returns once it has ended and is torn
-    /// down. One that does not run is fine.
+    /// Stops a container: sends its stop signal, waits for the timeout, then sends SIGKILL. Returns once it has exited
+    /// and is torn down. It is not an error if it is not running.
     ///
     /// # Errors
     /// [`Error::InvalidSignal`], [`Error::NoSuchContainer`], [`Error::Shim`], [`Error::WillNotDie`].
@@ -63,8 +63,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// Stops all containers at once because the machine goes down, each by its own signal and patience, and waits for them. No user
-    /// has stopped them: after the next boot their restart policies count.
+    /// Stops all containers in parallel for a host shutdown, each with its own signal and timeout, and waits for them.
+    /// They do not count as stopped by the user, so their restart policies apply after the next boot.
     ///
     /// # Errors
     /// The containers cannot be listed.
@@ -110,8 +110,8 @@ impl Runtime {
         Ok(Some(record))
     }
 
-    /// Whether a shim that was told to stop gets it done. Once its program has ended it has more `patience`, for as long as others
-    /// before it leave their networks: that goes one at a time.
+    /// Whether a shim that was asked to stop finishes in time. Once its process has exited, `patience` is extended
+    /// while other containers ahead of it leave their networks, which they do one at a time.
     fn ends_within(
         &self,
         id: &str,
@@ -143,7 +143,7 @@ impl Runtime {
     /// Ends a container whose shim does not get it done: the shim first, then what it leaves.
     fn end_by_force(&self, record: &ContainerRecord, shim: Option<ProcessId>) -> Result<()> {
         let id = &record.id;
-        tracing::warn!(container.id = %id, "its shim does not answer, and is killed");
+        tracing::warn!(container.id = %id, "killing the container's shim because it does not respond");
         if let Some(shim) = shim.filter(|shim| shim.is_alive()) {
             sys::kill(shim.pid, libc::SIGKILL).ok();
             shim.await_end(KILL_PATIENCE);
@@ -209,8 +209,8 @@ impl Runtime {
         self.ask(&id, &Request::Files { source, sizes, signals })
     }
 
-    /// Has a running container stop by itself after `left`, unless it is told the same again before; `None`: it may go on.
-    /// The time does not stand still while the machine sleeps.
+    /// Makes a running container stop by itself after `left`, unless the lease is renewed before; `None` cancels the
+    /// lease. The time includes host suspend.
     ///
     /// # Errors
     /// [`Error::NotRunning`], [`Error::Refused`] by a shim of an earlier release.
@@ -327,7 +327,7 @@ impl Runtime {
         if state.status.is_active() {
             Cgroup::find(&self.cgroup(&record))?.update(&resources.limits)?;
         }
-        // What is nought now was a limit, of which the kernel had to be told.
+        // A zero marks a removed limit, which was only needed to update the kernel.
         for limits in [&mut record.config.limits.cgroup, &mut resources.limits] {
             limits.block_devices.retain(|limit| limit.value != 0);
         }
@@ -347,7 +347,7 @@ impl Runtime {
     /// Connects to a container's shim and sends a request.
     pub(crate) fn request(&self, id: &str, request: &Request) -> Result<UnixStream> {
         let mut stream = self.connect(id)?;
-        // One that somebody holds would hear it when it is let go.
+        // A stopped shim would not read the request until it is continued.
         if let Ok(shim) = getsockopt(&stream, PeerCredentials) {
             sys::kill(shim.pid(), libc::SIGCONT).ok();
         }
@@ -371,7 +371,7 @@ impl Runtime {
         self.answer(id, &mut self.request(id, request)?)
     }
 
-    /// Has a container's processes stand still as long as what is returned lives; they go on whatever becomes of the caller.
+    /// Freezes a container's processes until the returned stream is closed, which also happens if the caller dies.
     pub(crate) fn hold(&self, id: &str) -> Result<UnixStream> {
         let mut stream = self.request(id, &Request::Hold)?;
         self.answer(id, &mut stream).map(|_| stream)
@@ -415,7 +415,7 @@ impl Runtime {
     }
 }
 
-/// Why a shim does not hear a request: it has gone, perhaps only now.
+/// The error for a request that did not reach the shim, which may just have exited.
 fn unreached(id: &str, source: std::io::Error) -> Error {
     match source.kind() {
         ErrorKind::NotFound | ErrorKind::ConnectionRefused | ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
@@ -445,7 +445,7 @@ fn overlay_limits(limits: &mut Limits, Update { limits: update, unlimited, .. }:
     old.cpuset_mems = new.cpuset_mems.or(old.cpuset_mems.take());
     old.pids = new.pids.or(old.pids);
     old.blkio_weight = new.blkio_weight.or(old.blkio_weight);
-    // The kernel has to be told of what goes, and before what comes: a device may have several names.
+    // Removed limits must be written to the kernel, and before the new ones: a device may have several names.
     for old in &mut old.block_devices {
         if unlimited.contains(&old.kind) || new.block_devices.iter().any(|new| new.kind == old.kind) {
             old.value = 0;

@@ -1,7 +1,8 @@
-//! Who a container of root's is on the machine: everybody that there is, as always, or users with ids of their own.
+//! User namespace remapping for rootful containers (`--userns`, `userns-remap`): a container uses the host's IDs or a
+//! subordinate ID range.
 //!
-//! The ids are chosen when a container is made, and are its own until it is removed: two that have asked for some of their own
-//! never share any. Whoever shares another container's namespaces shares its ids, too: the kernel leaves him no choice.
+//! The range is allocated when a container is created and held until it is removed: two containers that asked for their
+//! own range never overlap. A container that shares another's namespaces also shares its range, as the kernel requires.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -19,24 +20,24 @@ use crate::records::config::{ContainerConfig, ContainerRecord, NetworkMode, OwnI
 use crate::rootless::ids::{name_of, ranges};
 use crate::runtime::Runtime;
 
-/// Whose ids are given to single containers, by subuid(5): a user of our own, or podman's for that, whose containers may have
-/// the same.
+/// The subuid(5) users whose ranges are split among individual containers: skep's own, or podman's, whose containers
+/// may then get the same IDs.
 const OWNERS: [&str; 2] = ["skep", "containers"];
-/// Whose ids all containers get by docker's `"userns-remap": "default"`.
+/// The user whose range all containers get with Docker's `"userns-remap": "default"`.
 const DEFAULT_OWNER: &str = "dockremap";
-/// Ids of a container where nobody says how many.
+/// Default number of IDs for a container.
 const SIZE: u32 = 65_536;
-/// As few as programs get along with.
+/// The fewest IDs that programs work with.
 const SIZE_MIN: u32 = 1024;
-/// Where nobody has set any apart: what distributions, useradd(8), systemd and the users of a domain (SSSD, FreeIPA) leave free.
-/// The first are for all containers, the others for single ones.
+/// Fallback ranges if none is configured: IDs left free by distributions, useradd(8), systemd and domain users (SSSD,
+/// FreeIPA). The first is shared by all containers, the second is split among individual ones.
 const FREE: OwnIds = OwnIds { user: 0x7740_0000, group: 0x7740_0000, count: SIZE };
 const FREE_FOR_ONE: OwnIds = OwnIds { user: 0x7741_0000, group: 0x7741_0000, count: 0x08bd_0000 };
 
 /// What `--userns` asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
-    /// What the machine's owner says.
+    /// The host's configured default.
     Default,
     /// The machine's ids.
     Host,
@@ -45,7 +46,7 @@ pub(super) enum Wanted {
 }
 
 impl Wanted {
-    /// Reads podman's words.
+    /// Parses podman's syntax.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`].
@@ -72,13 +73,13 @@ struct Settings {
 }
 
 impl Runtime {
-    /// Whether containers have other ids than the machine where nobody says anything.
+    /// Whether containers are remapped by default.
     pub fn remaps_ids(&self) -> bool {
         !in_user_namespace() && default_ids().is_ok_and(|ids| ids.is_some())
     }
 
-    /// The ids that are given to a container that is about to be made; `None` for the machine's, and where
-    /// [`Runtime::take_ids`] finds some.
+    /// The ID range for a container about to be created; `None` if it uses the host's IDs or if [`Runtime::take_ids`]
+    /// allocates a range.
     pub(super) fn given_ids(&self, config: &ContainerConfig) -> Result<Option<OwnIds>> {
         let invalid = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
         let wanted = Wanted::of(&config.userns_mode)?;
@@ -90,12 +91,15 @@ impl Runtime {
         }
         if in_user_namespace() {
             return match has_own {
-                true => invalid("--userns auto is for containers of root: an ordinary user's have his user namespace"),
+                true => invalid(
+                    "--userns auto needs root: rootless containers already run in the user's own user \
+                         namespace",
+                ),
                 false => Ok(None),
             };
         }
         let default = default?;
-        // Whoever is not there yet is missed at the start.
+        // A container that does not exist yet is reported at start.
         let shared = dependencies::shares(config).filter_map(|other| self.record(other).ok());
         let mut shared = shared.map(|(record, _)| record.resolved.own_ids);
         let first = shared.next();
@@ -124,8 +128,8 @@ impl Runtime {
         let all = OWNERS.into_iter().find_map(set_apart).unwrap_or(FREE_FOR_ONE);
         let found = free(all, size, &taken).ok_or_else(|| {
             Error::InvalidConfig(format!(
-                "no {size} ids in a row are left for a user namespace: remove containers, ask for fewer (--userns \
-                 auto:size=…), or set more apart for the user {} in /etc/subuid and /etc/subgid",
+                "no range of {size} ids is left for a user namespace: remove containers, ask for fewer (--userns \
+                 auto:size=…), or give the user {} a larger range in /etc/subuid and /etc/subgid",
                 OWNERS[0]
             ))
         });
@@ -133,7 +137,8 @@ impl Runtime {
         Ok(Some(lock))
     }
 
-    /// Refuses a start where the containers whose namespaces are shared are not who they were: others have their names now.
+    /// Rejects a start if a container whose namespaces are shared has another ID range now, because its name was
+    /// reused.
     pub(super) fn check_shared_ids(&self, record: &ContainerRecord) -> Result<()> {
         if record.resolved.own_ids.is_none() {
             return Ok(());
@@ -151,7 +156,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Leaves the host's directories to their owners, also those that a volume shows.
+    /// Turns off ID mapping for volumes that bind a host directory: host directories keep their owners.
     pub(super) fn keep_hosts_owners(&self, record: &ContainerRecord, mounts: &mut [Mount]) -> Result<()> {
         if record.resolved.own_ids.is_none() {
             return Ok(());
@@ -180,7 +185,7 @@ impl Runtime {
     }
 }
 
-/// Refuses, in docker's words, what a user namespace of its own takes away.
+/// Rejects options that are incompatible with a user namespace, with Docker's messages.
 fn check(config: &ContainerConfig) -> Result<()> {
     let refusals = [
         (
@@ -200,7 +205,7 @@ fn check(config: &ContainerConfig) -> Result<()> {
     }
 }
 
-/// The ids that all containers have for which nobody says anything, if these are not the machine's.
+/// The default ID range for containers, or `None` for the host's IDs.
 fn default_ids() -> Result<Option<OwnIds>> {
     let settings = daemon_json::read().map_err(|error| Error::InvalidConfig(error.to_string()))?;
     let settings: Settings = serde_json::from_value(settings.into()).map_err(|error| {
@@ -213,14 +218,14 @@ fn default_ids() -> Result<Option<OwnIds>> {
         user => match set_apart(user) {
             Some(ids) => Ok(Some(ids)),
             None => Err(Error::InvalidConfig(format!(
-                "`userns-remap` in {SETTINGS} names {user}, who has no range in /etc/subuid and /etc/subgid: give him one \
+                "`userns-remap` in {SETTINGS} names {user}, who has no range in /etc/subuid and /etc/subgid: add one \
                  (usermod --add-subuids 100000-165535 --add-subgids 100000-165535 {user}), or use `default`"
             ))),
         },
     }
 }
 
-/// The first range that a user has, by his name or id.
+/// The first subordinate ID range of a user, given by name or UID.
 fn set_apart(user: &str) -> Option<OwnIds> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let name = user.parse().ok().and_then(|uid| name_of(uid, &read("/etc/passwd")));
@@ -230,7 +235,7 @@ fn set_apart(user: &str) -> Option<OwnIds> {
     Some(OwnIds { user, group, count: users.min(groups) })
 }
 
-/// The first part of this size that nobody has taken.
+/// The first unused range of this size.
 fn free(all: OwnIds, size: u32, taken: &[OwnIds]) -> Option<OwnIds> {
     let part = |from: u32| {
         from.checked_add(size).filter(|end| *end <= all.count)?;

@@ -1,4 +1,4 @@
-//! Volumes whose files are elsewhere: on a server, on another disk, in memory.
+//! Mounts and unmounts volumes backed by their own mount: a network file system, another disk or a tmpfs.
 //!
 //! What the volume's options name is mounted on its directory before the first container that uses it starts, and is taken
 //! away after the last has ended.
@@ -7,8 +7,8 @@
 //! RUN_ROOT/volumes/<name>/lock    held while it is mounted or unmounted; a server may take its time
 //! RUN_ROOT/volumes/<name>/<id>    a container that it is mounted for
 //! ```
-//! Invariant: who is named there when a volume is mounted is named until it is unmounted, so that after a kill whoever heals
-//! the container finds what is left.
+//! Invariant: a container listed there when a volume is mounted stays listed until it is unmounted, so that recovery
+//! after a kill finds what is left.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -67,7 +67,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Where the volumes of a container are that show a directory of the host's.
+    /// The mount points of a container's volumes that bind a host directory.
     pub(super) fn volumes_of_host(&self, record: &ContainerRecord) -> Result<Vec<PathBuf>> {
         let found = self.volumes_elsewhere(record)?.into_iter();
         Ok(found.filter(|(_, source)| source.is_directory()).map(|(volume, _)| volume.mountpoint).collect())

@@ -1,4 +1,4 @@
-//! What a log driver notes beside the text: labels and variables of the container, and its tag.
+//! Extra attributes that a log driver records with each entry: the container's labels, environment variables and tag.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use skep_common::template;
 use super::options::Options;
 use crate::error::{Error, Result};
 
-/// What a tag's template and a driver's messages can say of a container.
+/// The container's details that tag templates and log drivers can use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Subject<'a> {
     pub(crate) id: &'a str,
@@ -37,7 +37,7 @@ impl Subject<'_> {
     /// A tag: text, or a template of Go.
     ///
     /// # Errors
-    /// The template cannot be read, or names what there is not.
+    /// The template cannot be parsed, or refers to an unknown field.
     pub(crate) fn tag(&self, text: &str) -> Result<String> {
         if !text.contains("{{") {
             return Ok(text.to_owned());

@@ -1,4 +1,4 @@
-//! One entry of a log, as it is written and read. Pure.
+//! Encodes and parses log entries. Pure.
 //!
 //! Two forms, each a line of text, so that a damaged one costs itself only: docker's JSON, and the shorter one that
 //! Kubernetes' runtimes write (`TIME stdout F text`; `P` where the line goes on). A reader takes both.
@@ -38,12 +38,12 @@ pub struct LogEntry {
     pub stream: LogStream,
     /// What, with the end of the line; without, it is only part of a line.
     pub line: Vec<u8>,
-    /// What is told beside it: labels, variables and the tag that the log driver was told to note.
+    /// Extra attributes: the labels, variables and tag that the log driver is configured to record.
     pub details: BTreeMap<String, String>,
 }
 
 impl LogEntry {
-    /// Says in the place of so many lines that they are missing.
+    /// A placeholder entry that reports `count` dropped lines.
     pub(crate) fn missing(time: Timestamp, count: u64, why: &str) -> Self {
         let lines = if count == 1 { "line is" } else { "lines are" };
         let line = format!("skep: {count} {lines} missing here: {why}\n").into_bytes();

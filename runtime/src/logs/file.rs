@@ -1,8 +1,9 @@
-//! The files that a log is kept in: one that grows, and those that rotation has moved away.
+//! Writes a container's log file, with rotation and compression.
 //!
-//! Written by one process alone; read by [`super::reader`] while it is written. Invariant: a file has whole lines only, but for
-//! the one that a power cut may have torn. A full disk loses lines, which is said where they are missing; it does not stop the
-//! container. It waits where a file is full before the last one is compressed; its shim does not.
+//! Written by one process only; read by [`super::reader`] while it is written. Invariant: a file has only whole lines,
+//! except for one that a power cut may have torn. A full disk drops lines and a placeholder entry reports them; it does
+//! not stop the container. If a file fills up before the previous one is compressed, the container blocks but its shim
+//! does not.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -29,7 +30,7 @@ pub(crate) struct LogFile {
     /// What every entry of docker's form has beside the text, as JSON; empty for nothing.
     attributes: String,
     file: Option<File>,
-    /// Bytes in the file, as far as is known: somebody else may have shortened it.
+    /// The last known file size: another process may have truncated it.
     size: u64,
     record: Vec<u8>,
     /// Entries that could not be written since the last one that was, and why.
@@ -65,12 +66,12 @@ impl LogFile {
         self.put(time, stream, text);
     }
 
-    /// What has to end before more can be written, if anything is held.
+    /// The compressor's pipe, if entries are held until it closes.
     pub(crate) fn waits_for(&self) -> Option<BorrowedFd<'_>> {
         self.compressor.as_ref().filter(|_| !self.held.is_empty()).map(AsFd::as_fd)
     }
 
-    /// Waits for that end, and writes what was held.
+    /// Waits for the compressor to exit and writes the held entries.
     pub(crate) fn go_on(&mut self) {
         if let Some(mut compressor) = self.compressor.take() {
             compressor.read_to_end(&mut Vec::new()).ok();
@@ -80,8 +81,8 @@ impl LogFile {
         }
     }
 
-    /// The container has ended: writes what is held, after `patience` into a file that is full, and gives back the memory that
-    /// writing needs.
+    /// Called when the container has exited: writes the held entries, into the full file once `patience` has passed,
+    /// and frees the write buffer.
     pub(crate) fn rest(&mut self, patience: Duration) {
         let end = Instant::now() + patience;
         while let Some(compressor) = self.waits_for()
@@ -217,7 +218,7 @@ fn begin_compressing(path: &Path) -> io::Result<io::PipeReader> {
     Ok(end)
 }
 
-/// What tells a file that nobody writes to any more from all others: its inode may be another's once it is gone.
+/// Identifies a file that is no longer written to. The inode alone may be reused once the file is gone.
 pub(super) fn stamp(status: &fs::Metadata) -> String {
     format!("{} {}.{:09}", status.ino(), status.mtime(), status.mtime_nsec())
 }
@@ -237,7 +238,7 @@ pub(crate) fn compress(path: &Path) -> io::Result<()> {
         io::copy(&mut source, &mut writer)?;
         // Before the other one goes: after a power cut, there would be neither.
         writer.finish()?.sync_all()?;
-        // It may be another one by now, if whoever rotates was killed and started again.
+        // It may be another file by now, if the rotating process was killed and restarted.
         match fs::metadata(path)?.ino() == status.ino() {
             true => fs::rename(&half, with_suffix(path, ".gz")),
             false => Err(io::ErrorKind::NotFound.into()),

@@ -1,4 +1,4 @@
-//! Lines of a container's output, however it is cut. Pure.
+//! Splits a container's output into lines, however it is chunked. Pure.
 
 use super::LogStream;
 

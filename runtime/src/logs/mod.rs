@@ -1,4 +1,4 @@
-//! Containers' logs: how output is kept, sent elsewhere, and read again.
+//! Container logs: storing output, forwarding it to remote log drivers, and reading it back.
 //!
 //! ```text
 //! shim ── lines ──→ LogFile                 `json-file`, `local`: written by the shim itself

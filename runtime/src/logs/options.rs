@@ -1,4 +1,4 @@
-//! What is said with `--log-opt`, taken one after the other: what is left over nobody knows.
+//! Parser for `--log-opt` options. They are consumed one by one; any that are left over are unknown.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 pub(crate) struct Options<'a> {
     pub(super) driver: &'a str,
     left: BTreeMap<&'a str, &'a str>,
-    /// What is wrong is passed over.
+    /// Invalid options are ignored.
     is_forgiving: bool,
 }
 
@@ -21,7 +21,8 @@ impl<'a> Options<'a> {
         Self { driver, left, is_forgiving: false }
     }
 
-    /// From here on, [`Self::refuse`] refuses nothing: the container is there, and an earlier release has taken its options.
+    /// Makes [`Self::refuse`] only log errors: the container already exists, and an earlier release accepted its
+    /// options.
     pub(super) fn forgiving(self) -> Self {
         Self { is_forgiving: true, ..self }
     }
@@ -34,7 +35,7 @@ impl<'a> Options<'a> {
         if !self.is_forgiving {
             return Err(error);
         }
-        tracing::warn!(%error, "a log option is passed over");
+        tracing::warn!(%error, "ignoring an invalid log option");
         Ok(())
     }
 
@@ -43,7 +44,7 @@ impl<'a> Options<'a> {
         self.left.remove(name).filter(|value| !value.is_empty())
     }
 
-    /// Whether the option says just this; it is taken then.
+    /// Whether the option has exactly this value; if so, it is consumed.
     pub(super) fn says(&mut self, name: &str, value: &str) -> bool {
         let says = self.left.get(name) == Some(&value);
         if says {
@@ -60,7 +61,7 @@ impl<'a> Options<'a> {
     /// What `read` makes of a text.
     ///
     /// # Errors
-    /// It makes nothing of it: the option is named.
+    /// `read` returns `None`; the error names the option.
     pub(super) fn read<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
         let Some(value) = self.take(name) else { return Ok(None) };
         let found = read(value);
@@ -106,7 +107,7 @@ impl<'a> Options<'a> {
         self.read(name, |value| value.parse().ok())
     }
 
-    /// Refuses what nobody has taken.
+    /// Rejects options that were not consumed.
     ///
     /// # Errors
     /// There is something.

@@ -1,4 +1,4 @@
-//! One file of a log that is read: the one that grows, or one that was rotated, compressed or not.
+//! Reads one file of a log: the current one, or a rotated one that may be compressed.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -25,7 +25,7 @@ pub(super) struct Part {
     source: Option<String>,
 }
 
-/// What a look at a line says, from the end.
+/// How a line counts in the search for the tail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Look {
     /// It counts.
@@ -63,7 +63,8 @@ impl Part {
     pub(super) fn is(&self, other: &Self) -> io::Result<bool> {
         let (own, others) = (self.file.metadata()?, other.file.metadata()?);
         Ok(match (&self.source, &other.source) {
-            // Nobody else gets the inode of a file that is open, and one that is written to has no stamp yet.
+            // The inode of an open file is not reused, and a file that is still written to has no stable fingerprint
+            // yet.
             (None, None) => own.ino() == others.ino(),
             (Some(source), None) => *source == stamp(&others),
             (None, Some(source)) => *source == stamp(&own),
@@ -77,7 +78,8 @@ impl Part {
         modified.is_some_and(|modified| modified < time)
     }
 
-    /// Where the last lines begin that count, `left` of them at most, of which there are fewer left then.
+    /// The offset at which the last `left` matching lines begin, or all if there are fewer. `left` is reduced by the
+    /// number found.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -197,8 +199,8 @@ impl Text {
         }
     }
 
-    /// Notices that the file is shorter than what was read, of which the last `partial` bytes are no line yet: somebody has
-    /// emptied it, or a line could not be written whole. Reads on from what is left; true then.
+    /// Detects that the file is shorter than what was read, of which the last `partial` bytes are an incomplete line:
+    /// it was truncated, or a partial write was undone. If so, seeks back and returns true.
     ///
     /// # Errors
     /// The file cannot be read.

@@ -74,7 +74,7 @@ impl Runtime {
     /// [`Error::NoSuchContainer`], [`Error::LogNotReadable`].
     pub fn logs(&self, name_or_id: &str, options: LogOptions) -> Result<LogReader> {
         let (record, _) = match self.record(name_or_id) {
-            // Its end cannot be put on record, and what it has said last is wanted most then.
+            // Its exit cannot be recorded, and that is when its last output is needed most.
             Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
                 self.load(&self.resolve(name_or_id)?)?.ok_or_else(|| Error::NoSuchContainer(name_or_id.to_owned()))?
             }
@@ -258,7 +258,7 @@ fn wanted(options: &LogOptions, entry: &LogEntry) -> bool {
         && options.until.is_none_or(|until| entry.time <= until)
 }
 
-/// What a line says to who looks for the last ones: entries are in the order of their times.
+/// Classifies a line for the tail search. Entries are in time order.
 fn look(options: &LogOptions, line: &[u8]) -> Look {
     match entry::read(line) {
         Some(entry) if wanted(options, &entry) => Look::Counts,

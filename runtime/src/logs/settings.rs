@@ -1,7 +1,7 @@
-//! A container's log driver and its options, worked out.
+//! Validates and resolves a container's log driver and its options.
 //!
-//! Called by `create` (to check) and at each start, which passes over what `create` refuses: a container is started for as long
-//! as it is there, whichever release has made it. Nothing is kept without bounds unless a user says so.
+//! Called by `create` (to validate) and at each start, which ignores what `create` rejects: an existing container must
+//! start, whichever release created it. Logs are bounded unless the user turns that off.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -75,7 +75,7 @@ impl LogSettings {
         })
     }
 
-    /// Whether another process than the shim has to keep or send it: one that may wait.
+    /// Whether a separate process, which may block, has to store or send the log instead of the shim.
     pub(crate) fn needs_another(&self) -> bool {
         self.remote.is_some() || (self.buffer.is_some() && self.path.is_some())
     }
@@ -98,7 +98,7 @@ fn plain_log(paths: &ContainerPaths) -> PathBuf {
     if !own.exists() && shared.exists() { shared } else { own }
 }
 
-/// Refuses a log driver that there is not, and options that it has not or that say nothing. Nobody is asked.
+/// Rejects an unknown log driver and unknown or invalid options. Does not contact the collector.
 ///
 /// # Errors
 /// [`Error::InvalidConfig`].
@@ -119,7 +119,7 @@ pub(crate) fn check(config: &ContainerConfig) -> Result<()> {
     work_out(options(&config.log), subject).map(|_| ())
 }
 
-/// Works out the log of a container that is there; `path` is where [`kept_at`] has it.
+/// Resolves the log settings of an existing container; `path` comes from [`kept_at`].
 ///
 /// # Errors
 /// There is no such log driver, or it is not told where to send the log.
@@ -133,7 +133,7 @@ fn options(config: &LogConfig) -> Options<'_> {
     Options::new(driver, &config.options)
 }
 
-/// All but the place.
+/// Resolves everything but the path.
 fn work_out(mut options: Options<'_>, subject: Subject<'_>) -> Result<LogSettings> {
     let driver = options.driver;
     if driver == "none" {
@@ -182,7 +182,7 @@ fn files(options: &mut Options<'_>, prefix: &str, compresses: bool) -> Result<Lo
     let size = if is_endless { None } else { options.size(&name("max-size"))? };
     let is_given = is_endless || size.is_some();
     let count = options.read(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
-    // As docker: whoever bounds the one file of `json-file` has one.
+    // As in Docker, `json-file` with only `max-size` keeps a single file.
     let max_files = count.unwrap_or(if is_given && !compresses { 1 } else { FILES });
     let compress = options.flag(&name("compress"))?;
     if compress == Some(true) && (max_files == 1 || is_endless) {

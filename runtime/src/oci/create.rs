@@ -1,4 +1,4 @@
-//! `create`: from a bundle to a first process that waits to be started.
+//! OCI `create`: turns a bundle into a container whose first process waits to be started.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -33,7 +33,8 @@ pub struct CreateOptions {
     pub attended: bool,
     /// The file that gets the number of the first process.
     pub pid_file: Option<PathBuf>,
-    /// How many sockets above the standard streams the program gets from whoever listens for it, as of sd_listen_fds(3).
+    /// The number of socket activation descriptors that the program gets after the standard streams, see
+    /// sd_listen_fds(3).
     pub listening: u32,
     /// How many more descriptors it gets after those.
     pub more_files: u32,
@@ -59,8 +60,8 @@ pub struct Created {
 impl Containers {
     /// Makes a container, whose program waits for [`Containers::start`]. Its standard streams are those of this process.
     ///
-    /// The caller has to have a single thread. The process may execute itself anew, with the same arguments: so nothing may
-    /// have happened before that must not happen twice.
+    /// The caller must be single-threaded. The process may re-execute itself with the same arguments, so everything
+    /// done before this call must be safe to repeat.
     ///
     /// # Errors
     /// [`Error::Exists`]; the bundle asks for what cannot be had; a hook fails. Nothing is left then.
@@ -117,14 +118,14 @@ impl Containers {
             let lock = match FileLock::attempt(&place.join(LOCK)) {
                 Ok(Some(lock)) => lock,
                 Ok(None) => match Record::load(&place)? {
-                    // Held by the processes that a killed one has left, as long as a hook takes.
+                    // Held by processes that a killed `create` left behind, for as long as a hook runs.
                     Some(left) if left.is_abandoned() => {
                         end(&left);
                         lock(&place, id)?
                     }
                     _ => return Err(Error::Exists),
                 },
-                // Somebody has just removed it.
+                // Another process has just removed it.
                 Err(error) if error.is_not_found() => continue,
                 Err(error) => return Err(error.into()),
             };
@@ -145,13 +146,13 @@ pub fn open_descriptors() -> Vec<RawFd> {
     numbers.into_iter().filter(|number| *number > 2 && fcntl(sys::borrow(*number), FcntlArg::F_GETFD).is_ok()).collect()
 }
 
-/// Makes this process one that may fork into containers. The result is what the program gets of the first so many descriptors
-/// above the standard streams: those that `callers` has.
+/// Prepares this process to fork into containers. Returns the descriptors to pass to the program: those in `callers`
+/// that are among the requested number above the standard streams.
 pub(super) fn prepare(callers: &[RawFd], listening: u32, more_files: u32) -> Result<Vec<RawFd>> {
     let end = i64::from(listening) + i64::from(more_files) + 3;
     let found: Vec<RawFd> = callers.iter().copied().filter(|number| i64::from(*number) < end).collect();
     for number in &found {
-        // Also for this program, if it executes itself anew.
+        // Also for this process, if it re-executes itself.
         sys::dup_onto(sys::borrow(*number), *number)
             .map_err(Error::system("keep a descriptor that is to be preserved"))?;
     }
@@ -159,7 +160,7 @@ pub(super) fn prepare(callers: &[RawFd], listening: u32, more_files: u32) -> Res
     Ok(found)
 }
 
-/// Whoever is in the cgroup that a bundle names is not the container's, and would go with it.
+/// Processes already in the bundle's cgroup do not belong to the container, but would be killed with it.
 fn expect_nobody(cgroup: &CgroupPath) -> Result<()> {
     match Paths::find(cgroup)?.processes()?.len() {
         0 => Ok(()),
@@ -167,7 +168,7 @@ fn expect_nobody(cgroup: &CgroupPath) -> Result<()> {
     }
 }
 
-/// Tells a program of the sockets that it gets.
+/// Sets the socket activation variables of a process.
 pub(super) fn tell_listeners(process: &mut Process, count: u32) {
     if count > 0 {
         let mut environment = process.env().clone().unwrap_or_default();
@@ -184,7 +185,7 @@ fn begin(scope: &Scope, id: &str, cgroups: &Paths, resources: Option<&LinuxResou
     Ok(holder)
 }
 
-/// From the first thing that has to be undone to the last.
+/// Runs the steps of `create` that have to be undone on failure.
 fn make(
     place: &Path,
     record: &mut Record,
@@ -213,7 +214,7 @@ fn make(
     if let Some(linux) = record.specification.linux() {
         resctrl::join(&bundle.id, linux)?;
     }
-    let gate = Gate::make(place).map_err(Error::system("make the gate of the container"))?;
+    let gate = Gate::make(place).map_err(Error::system("create the container's start barrier"))?;
     let mut launched = launch(bundle, gate, Provided::default()).map_err(|error| match error {
         KernelError::Process(_) => Error::Process(error),
         other => Error::Kernel(other),

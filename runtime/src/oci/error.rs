@@ -1,4 +1,5 @@
-//! Why an operation on a bundle's container failed, in runc's words where runc has words: its callers look for some of them.
+//! Errors of the OCI runtime commands. They use runc's messages where runc has one, because its callers match some of
+//! them.
 
 use std::io;
 use std::path::PathBuf;
@@ -37,7 +38,7 @@ pub enum Error {
     /// The bundle has no config.json.
     #[error("JSON specification file {0} not found")]
     NoSpecification(PathBuf),
-    /// A file of the caller's says what cannot be.
+    /// A file given by the caller is unreadable or invalid.
     #[error("cannot read {path}")]
     Unreadable {
         /// The file.
@@ -52,7 +53,7 @@ pub enum Error {
     /// The bundle asks for what skep does not do.
     #[error("{0} is not supported")]
     NotSupported(String),
-    /// Somebody else works on the container, and does not end.
+    /// Another process holds the container's lock for too long.
     #[error("container {0} is busy")]
     Busy(String),
     /// The kernel's side failed.

@@ -1,4 +1,4 @@
-//! `exec`: another program in a container, confined as its own.
+//! OCI `exec`: runs another process in a container, confined like the container's own.
 
 use std::fs;
 use std::io;
@@ -38,13 +38,13 @@ pub struct ExecOptions {
     pub capabilities: Vec<String>,
     /// Nothing executed may gain privileges.
     pub no_new_privileges: bool,
-    /// What AppArmor is to make of it.
+    /// The AppArmor profile.
     pub apparmor: Option<String>,
-    /// What SELinux is to make of it.
+    /// The SELinux label.
     pub label: Option<String>,
     /// Cgroups below the container's own, as `path` or, in version 1, `controller,…:path`.
     pub cgroups: Vec<String>,
-    /// In a container that stands still it waits until that goes on.
+    /// In a paused container, wait until it is resumed.
     pub ignore_paused: bool,
     /// The socket that gets its terminal.
     pub console_socket: Option<PathBuf>,
@@ -52,7 +52,7 @@ pub struct ExecOptions {
     pub attended: bool,
     /// The file that gets its number.
     pub pid_file: Option<PathBuf>,
-    /// How many sockets above the standard streams it gets from whoever listens for it, as of sd_listen_fds(3).
+    /// The number of socket activation descriptors that it gets after the standard streams, see sd_listen_fds(3).
     pub listening: u32,
     /// How many more descriptors it gets after those.
     pub more_files: u32,
@@ -85,8 +85,9 @@ impl Containers {
             }
             _ => {}
         }
-        let init =
-            record.init.ok_or_else(|| Error::WrongState("cannot exec in a container that is being made".to_owned()))?;
+        let init = record
+            .init
+            .ok_or_else(|| Error::WrongState("cannot exec in a container that is being created".to_owned()))?;
         let mut process = match &options.process {
             Some(path) => read(path)?,
             None => derive(record.specification.process().clone().unwrap_or_default(), options)?,
@@ -128,9 +129,9 @@ impl Containers {
         let told = tell_pid(options.pid_file.as_deref(), child.pid)
             .and_then(|()| delivered(child.pty_master, options.console_socket.as_deref()));
         let terminal = told.inspect_err(|_| {
-            // Nobody would know of it.
+            // The caller would never learn of the process.
             if let Err(error) = signal(child.pid, libc::SIGKILL).and_then(|()| reap(Some(child.pid))) {
-                tracing::warn!(container.id = id, %error, "cannot end a process");
+                tracing::warn!(container.id = id, %error, "cannot kill the process after a failed exec");
             }
         })?;
         Ok(Executed { pid: child.pid, terminal, warnings })

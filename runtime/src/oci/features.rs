@@ -1,4 +1,4 @@
-//! What this runtime can do, in the form in which `features` tells it.
+//! The OCI features document that the `features` command prints.
 
 use serde_json::{Value, json};
 

@@ -12,7 +12,7 @@
 //! Invariants:
 //! - **A kill at any instruction leaves what `delete --force` removes**, and what the next `create` of that id replaces where it
 //!   was never ready.
-//! - **One at a time changes a container**, and nobody waits without end for another.
+//! - **Only one process at a time changes a container**, and waiting for it has a timeout.
 
 mod create;
 mod error;
@@ -58,7 +58,7 @@ pub const TEMPLATE: &str = include_str!("template.json");
 /// The version of the specification that this implements.
 pub const SPECIFICATION: &str = "1.2.0";
 
-/// How long somebody else may take who changes the container.
+/// How long to wait for another process that is changing the container.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The containers below one root directory.
@@ -78,7 +78,7 @@ pub struct State {
     pub id: String,
     /// Its first process; 0 where there is none.
     pub pid: i32,
-    /// Where in its life it is.
+    /// Its lifecycle status.
     pub status: Status,
     /// Its bundle.
     pub bundle: PathBuf,
@@ -178,7 +178,7 @@ impl Containers {
     /// Sends a signal to a container's first process, or to all its processes.
     ///
     /// # Errors
-    /// [`Error::WrongState`] where nobody is there to get it.
+    /// [`Error::WrongState`] if the container is not running.
     pub fn kill(&self, id: &str, signal: i32, all: bool) -> Result<()> {
         let (directory, record) = self.find(id)?;
         if all {
@@ -191,7 +191,7 @@ impl Containers {
             process::signal(init, signal).map_err(Error::system("signal the container's first process"))?;
         }
         if signal == libc::SIGKILL {
-            // Who stands still does not even end.
+            // A frozen process does not die until it is thawed.
             thaw(&record);
         }
         Ok(())
@@ -205,7 +205,7 @@ impl Containers {
         let (directory, record) = match self.find(id) {
             Ok(found) => found,
             Err(Error::NoSuchContainer | Error::Load(_)) => {
-                // Nothing was made, or it cannot be told what: the rest of a kill, unless somebody works there.
+                // There is no readable record: these are leftovers of a kill, unless another process holds the lock.
                 let directory = self.root.join(id);
                 if !matches!(FileLock::attempt_existing(&directory.join(LOCK)), Ok(None)) {
                     clear(&directory)?;
@@ -221,7 +221,8 @@ impl Containers {
             status => return Err(Error::NotStopped { id: id.to_owned(), status }),
         }
         if force && record.init.is_none() && record.creator.is_alive() {
-            process::signal(record.creator, libc::SIGKILL).map_err(Error::system("end whoever makes the container"))?;
+            process::signal(record.creator, libc::SIGKILL)
+                .map_err(Error::system("kill the process that is creating the container"))?;
         }
         end(&record);
         let _lock = match lock(&directory, id) {
@@ -230,7 +231,7 @@ impl Containers {
         };
         match Record::load(&directory)? {
             Some(now) if now.creator == record.creator => self.remove(&directory, &now),
-            // Somebody else was faster, and there may be another one already.
+            // Another process removed it first, and the ID may already be reused.
             _ => Ok(()),
         }
     }
@@ -243,15 +244,15 @@ impl Containers {
             false => Ok(cgroups.remove()?),
         };
         match (removed, &record.scope) {
-            // Another bundle names the same: who is there is another container's.
-            (Err(error), _) => tracing::warn!(container.id = record.id, %error, "the cgroup stays"),
+            // Another bundle names the same cgroup: its processes belong to another container.
+            (Err(error), _) => tracing::warn!(container.id = record.id, %error, "cannot remove the container's cgroup"),
             (Ok(()), Some(scope)) => scope.forget(),
             (Ok(()), None) => {}
         }
         if let Some(linux) = record.specification.linux()
             && let Err(error) = resctrl::leave(&record.id, linux)
         {
-            tracing::warn!(container.id = record.id, error = %DisplayChain(&error), "its share of the caches stays");
+            tracing::warn!(container.id = record.id, error = %DisplayChain(&error), "cannot remove the container's resctrl group");
         }
         clear(directory)?;
         let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststop().clone());
@@ -264,7 +265,7 @@ impl Containers {
         Ok(())
     }
 
-    /// Has all processes of a container stand still.
+    /// Freezes all processes of a container.
     ///
     /// # Errors
     /// [`Error::WrongState`]; there is no freezer.
@@ -276,7 +277,7 @@ impl Containers {
         }
     }
 
-    /// Has them go on.
+    /// Thaws all processes of a container.
     ///
     /// # Errors
     /// [`Error::WrongState`].
@@ -403,12 +404,12 @@ fn beside(bundle: &Path) -> Surroundings {
 
 fn thaw(record: &Record) {
     if let Err(error) = Paths::find(&record.cgroup).and_then(|cgroups| cgroups.thaw()) {
-        tracing::debug!(container.id = record.id, error = %DisplayChain(&error), "nothing is let go");
+        tracing::debug!(container.id = record.id, error = %DisplayChain(&error), "cannot thaw the container's cgroup");
     }
 }
 
-/// Kills the first process, and waits until it is gone: with it go those of its process namespace. Of a container that never
-/// was ready it is whoever is in its cgroups.
+/// Kills the first process and waits until it is gone, along with the rest of its PID namespace. For a container that
+/// was never ready, kills every process in its cgroups.
 fn end(record: &Record) {
     let processes = || Paths::find(&record.cgroup).and_then(|cgroups| cgroups.processes()).unwrap_or_default();
     let deadline = Instant::now() + PATIENCE;
@@ -457,7 +458,7 @@ fn check_terminal(wanted: bool, socket: Option<&Path>, is_attended: bool) -> Res
     }
 }
 
-/// A terminal's master, unless there is a socket: that gets it, by the name that receivers expect with it.
+/// Returns the terminal's master or, if there is a console socket, sends it there with the name that receivers expect.
 fn delivered(terminal: Option<OwnedFd>, socket: Option<&Path>) -> Result<Option<OwnedFd>> {
     let (Some(master), Some(path)) = (&terminal, socket) else { return Ok(terminal) };
     let send = || status::send(UnixStream::connect(path)?.as_fd(), b"/dev/ptmx", Some(master.as_fd()));

@@ -1,4 +1,4 @@
-//! The process of a bundle, or of `exec`, for the last mile.
+//! Converts the OCI `process` of a bundle or of `exec` to the plan for the pre-exec setup.
 
 use std::collections::HashSet;
 use std::os::fd::RawFd;
@@ -30,7 +30,7 @@ pub(super) struct Around<'a> {
     pub(super) filters: &'a Path,
     /// The descriptors above the standard streams that the program gets.
     pub(super) more_files: &'a [RawFd],
-    /// What others are told of the container.
+    /// The container state sent to a seccomp agent.
     pub(super) state: &'a State<'a>,
 }
 
@@ -39,7 +39,7 @@ pub(super) fn plan(wanted: &Wanted, around: Around<'_>, warnings: &mut Vec<Strin
     let process = process(wanted)?;
     let filter = around.filter.map(|filter| compile(filter, around.filters)).transpose()?.flatten();
     let mut plan = Plan::new(&process, false, filter, confinement(wanted)?, warnings)?;
-    // Whoever calls has a daemon, which gives all of its containers the same.
+    // The caller is a daemon, whose settings all its containers inherit alike.
     plan.forgets_starter = false;
     plan.capabilities = Grant::Sets(sets(wanted, warnings)?);
     plan.agent = around.filter.map(|filter| agent(filter, around.state)).transpose()?.flatten();
@@ -57,7 +57,7 @@ fn process(wanted: &Wanted) -> Result<Process> {
     let limits = wanted.rlimits().as_deref().unwrap_or_default();
     let mut kinds = HashSet::new();
     if let Some(twice) = limits.iter().map(|limit| word(limit.typ())).find(|kind| !kinds.insert(kind.clone())) {
-        return Err(Error::Invalid(format!("there are two limits {twice}")));
+        return Err(Error::Invalid(format!("duplicate rlimit {twice}")));
     }
     let user = wanted.user();
     let more_groups = user.additional_gids().iter().flatten().map(ToString::to_string);
@@ -94,7 +94,7 @@ fn limit(wanted: &PosixRlimit) -> Ulimit {
     Ulimit { name, soft: wanted.soft(), hard: wanted.hard() }
 }
 
-/// A word of the specification, as it is written there.
+/// The name of an enum value as written in the specification.
 fn word(value: impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(Value::String(text)) => text,
@@ -102,7 +102,7 @@ fn word(value: impl serde::Serialize) -> String {
     }
 }
 
-/// Without a word of them, a program has none.
+/// If the specification lists no capabilities, the process has none.
 fn sets(wanted: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
     let Some(wanted) = wanted.capabilities() else { return Ok(Sets::default()) };
     let mut set = |names: &Option<Capabilities>| {
@@ -131,13 +131,14 @@ fn filter_flags(filter: &LinuxSeccomp, asks_others: bool) -> libc::c_ulong {
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
         SeccompFilterFlagLog => 2,
         SeccompFilterFlagWaitKillableRecv if asks_others => 32,
-        // The others make no difference here: nobody is waited for, there is one thread, and speculation is never held back.
+        // The other flags have no effect here: there is no agent to wait for, there is one thread, and speculation is
+        // never restricted.
         SeccompFilterFlagWaitKillableRecv | SeccompFilterFlagTsync | SeccompFilterFlagSpecAllow => 0,
     };
     filter.flags().iter().flatten().fold(0, |flags, next| flags | flag(next))
 }
 
-/// Who decides the calls that a filter leaves to others, if it does.
+/// The seccomp agent, if the filter has notify rules.
 fn agent(filter: &LinuxSeccomp, state: &State<'_>) -> Result<Option<Agent>> {
     let refused = |problem: &str| Err(Error::Invalid(format!("linux.seccomp: SCMP_ACT_NOTIFY {problem}")));
     if filter.default_action() == LinuxSeccompAction::ScmpActNotify {
@@ -148,7 +149,7 @@ fn agent(filter: &LinuxSeccomp, state: &State<'_>) -> Result<Option<Agent>> {
     if asked.is_empty() {
         return Ok(None);
     }
-    // By this one the process says that it waits.
+    // The process uses `write` to report that it is waiting.
     if asked.iter().flat_map(|call| call.names()).any(|name| name == "write") {
         return refused("cannot be used for write");
     }
@@ -193,7 +194,7 @@ fn treatment(wanted: &Wanted) -> Result<Treatment> {
     })
 }
 
-/// Where a program runs that is executed in a container: the container's own is not concerned.
+/// The CPU affinity of an exec process; it does not apply to the container's first process.
 pub(super) fn processors(wanted: &Wanted) -> Result<[Vec<u64>; 2]> {
     let Some(affinity) = wanted.exec_cpu_affinity() else { return Ok(Default::default()) };
     let set = |list| bits(list, PROCESSOR_WORDS, "execCPUAffinity");

@@ -1,4 +1,4 @@
-//! What is kept of a container below the root directory, and what it is now.
+//! The stored state of an OCI container below the root directory, and its current status.
 //!
 //! | ROOT/ID/ | |
 //! |---|---|
@@ -7,7 +7,8 @@
 //! | `start`, `outcome` | the gate at which the first process waits (`kernel/bundle/gate.rs`) |
 //! | `root/` | its root file system, where that is mounted in a namespace that others are in |
 //!
-//! The rest is asked of the kernel each time: whether the first process lives, waits at the gate, or stands still.
+//! The rest is read from the kernel each time: whether the first process is alive, waiting at the start barrier, or
+//! frozen.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -41,7 +42,7 @@ pub(super) struct Record {
     /// That of systemd's to which the cgroup belongs, if it manages them.
     #[serde(default)]
     pub(super) scope: Option<Scope>,
-    /// Whoever makes, or made it.
+    /// The process that creates or created it.
     pub(super) creator: ProcessId,
     /// Its first process, once it is there.
     pub(super) init: Option<ProcessId>,
@@ -49,7 +50,7 @@ pub(super) struct Record {
     pub(super) specification: Spec,
 }
 
-/// Where in its life a container is.
+/// The lifecycle status of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
@@ -59,7 +60,7 @@ pub enum Status {
     Created,
     /// Its program runs.
     Running,
-    /// Its processes stand still.
+    /// Its processes are frozen.
     Paused,
     /// Its first process has ended.
     Stopped,
@@ -104,7 +105,7 @@ impl Record {
         Ok(files::store(&directory.join(STATE), self, Durability::Volatile)?)
     }
 
-    /// Whoever was making it was killed.
+    /// Whether the process that was creating it was killed.
     pub(super) fn is_abandoned(&self) -> bool {
         self.init.is_none() && !self.creator.is_alive()
     }

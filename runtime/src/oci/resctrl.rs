@@ -1,5 +1,5 @@
-//! What a bundle's container gets of the processors' caches, and of their way to the memory (`linux.intelRdt`): a group of the
-//! kernel's resctrl file system. It is the container's own, unless the bundle names one: that stays.
+//! Intel RDT cache and memory bandwidth allocation (`linux.intelRdt`), through a group in the kernel's resctrl file
+//! system. The group belongs to the container, unless the bundle names one, which is not removed.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -23,7 +23,7 @@ struct Group {
     counter: Option<PathBuf>,
 }
 
-/// Has this process, and those that it starts, in the group that a bundle asks for, if it does.
+/// Moves this process, and so its children, into the group that the bundle requests, if any.
 ///
 /// # Errors
 /// The kernel has no such thing, or the group is there and has other shares.
@@ -34,7 +34,7 @@ pub(super) fn join(id: &str, linux: &Linux) -> Result<()> {
     }
 }
 
-/// The same for another program of a container that runs: what its group has got meanwhile is for whoever has changed it.
+/// The same for an exec process. The group's schemata are not checked: they may have been changed on purpose.
 ///
 /// # Errors
 /// The group does not take it.
@@ -45,7 +45,7 @@ pub(super) fn follow(id: &str, linux: &Linux) -> Result<()> {
     }
 }
 
-/// Removes what was made for a container in which nobody is any more.
+/// Removes the groups created for a container that has no processes left.
 pub(super) fn leave(id: &str, linux: &Linux) -> Result<()> {
     // Where it cannot be told what was asked for, nothing was made either.
     let Ok(Some(group)) = group(id, linux) else { return Ok(()) };
@@ -113,7 +113,7 @@ impl Group {
     fn enter(&self) -> Result<()> {
         for directory in [Some(&self.path), self.counter.as_ref()].into_iter().flatten() {
             let tasks = directory.join("tasks");
-            // Whoever writes it.
+            // 0 means the writing process.
             fs::write(&tasks, "0\n").map_err(failed("write", tasks))?;
         }
         Ok(())
@@ -125,7 +125,9 @@ impl Group {
         let text = fs::read_to_string(&schemata).map_err(failed("read", schemata))?;
         let present: Vec<_> = text.lines().flat_map(shares_of).collect();
         match self.shares.iter().find(|line| shares_of(line).iter().any(|share| !present.contains(share))) {
-            Some(other) => Err(Error::Invalid(format!("{} has other shares than {other:?}", self.path.display()))),
+            Some(other) => {
+                Err(Error::Invalid(format!("the schemata of {} do not match {other:?}", self.path.display())))
+            }
             None => Ok(()),
         }
     }
@@ -140,7 +142,7 @@ fn make(path: &Path) -> Result<bool> {
     }
 }
 
-/// Of what, where, and how much: the kernel fills up with spaces and zeros.
+/// Parses a schemata line into (resource, domain, value), without the kernel's padding of spaces and zeros.
 fn shares_of(line: &str) -> Vec<(&str, &str, &str)> {
     let Some((kind, shares)) = line.split_once(':') else { return Vec::new() };
     let shares = shares.split(';').filter_map(|share| share.split_once('='));
@@ -172,7 +174,7 @@ mod tests {
         join(root, json!({ "closID": "fast" })).unwrap();
         join(root, json!({ "closID": "fast", "memBwSchema": "MB:0=70", "l3CacheSchema": "L3:0=ff" })).unwrap();
         let error = join(root, json!({ "closID": "fast", "memBwSchema": "MB:0=50" })).unwrap_err().to_string();
-        assert!(error.contains("other shares than \"MB:0=50\""), "{error}");
+        assert!(error.contains("do not match \"MB:0=50\""), "{error}");
         join(root, json!({ "closID": "../fast" })).unwrap_err();
         // Other programs follow the first one, whatever the shares are by then.
         fs::write(root.join("fast/tasks"), "").unwrap();

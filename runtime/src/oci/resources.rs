@@ -1,4 +1,4 @@
-//! What a bundle allows its container, as cgroups are told.
+//! Applies a bundle's `linux.resources` as cgroup limits and device rules.
 
 use std::io::ErrorKind;
 
@@ -38,7 +38,7 @@ impl Setting {
     }
 }
 
-/// What a setting is by which a container runs only where others are idle.
+/// The name of the `cpu.idle` setting, with which a container only runs when others are idle.
 const IDLE: &str = "idle scheduling";
 
 /// Everything that is asked for.
@@ -53,7 +53,7 @@ struct Wanted {
 /// Sets the limits.
 pub(super) fn limit(cgroups: &Paths, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<()> {
     let wanted = read(resources, warnings)?;
-    // Who runs only where others are idle has no shares: that comes and goes before them.
+    // An idle cgroup has no CPU shares, so `cpu.idle` is written before them.
     let (idle, others): (Vec<&Setting>, Vec<&Setting>) =
         wanted.settings.iter().partition(|setting| setting.name == IDLE);
     idle.into_iter().try_for_each(|setting| setting.write(cgroups))?;
@@ -64,7 +64,7 @@ pub(super) fn limit(cgroups: &Paths, resources: &LinuxResources, warnings: &mut 
     others.into_iter().try_for_each(|setting| setting.write(cgroups))
 }
 
-/// Refuses a limit below what is used, where that is asked for: the kernel would kill somebody.
+/// Rejects a memory limit below the current usage, if `checkBeforeUpdate` is set: it would cause an OOM kill.
 pub(super) fn check_usage(cgroups: &Paths, resources: &LinuxResources) -> Result<()> {
     let memory = resources.memory().as_ref().filter(|memory| memory.check_before_update() == Some(true));
     let Some(limit) = memory.and_then(|memory| u64::try_from(memory.limit()?).ok()).filter(|limit| *limit != 0) else {
@@ -91,9 +91,9 @@ fn all_device_rules(resources: Option<&LinuxResources>) -> Result<Vec<Rule>> {
     Ok(rules)
 }
 
-/// What systemd is told of all that, where it manages the cgroups: it sets it anew when it reads its files again.
+/// The same limits as systemd unit properties: when systemd manages the cgroups, it reapplies them on reload.
 pub(super) fn properties(cgroups: &Paths, resources: Option<&LinuxResources>) -> Result<Vec<Property>> {
-    // Whoever sets the limits warns of them.
+    // Warnings are reported when the limits are applied.
     let limits = resources.map(|resources| read(resources, &mut Vec::new())).transpose()?.unwrap_or_default().limits;
     let mut properties = systemd::of_limits(cgroups.version(), &limits);
     properties.extend(systemd::of_devices(cgroups.version(), &all_device_rules(resources)?));
@@ -114,11 +114,11 @@ fn device_rules(wanted: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
         LinuxDeviceType::A => vec![rule('b'), rule('c')],
         LinuxDeviceType::B => vec![rule('b')],
         LinuxDeviceType::C | LinuxDeviceType::U => vec![rule('c')],
-        LinuxDeviceType::P => return Err(Error::Invalid("a FIFO is no device that can be allowed".to_owned())),
+        LinuxDeviceType::P => return Err(Error::Invalid("a device rule cannot have the type FIFO".to_owned())),
     })
 }
 
-/// Sorts what is asked for. Zero asks for nothing, as runc has it.
+/// Converts the requested resources. Zero means unset, as in runc.
 fn read(resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<Wanted> {
     let mut wanted = Wanted::default();
     if let Some(memory) = resources.memory() {
@@ -132,7 +132,7 @@ fn read(resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<Wanted
         read_block(block, &mut wanted)?;
     }
     for limit in resources.hugepage_limits().iter().flatten() {
-        // Of those that are used, and of those that are promised.
+        // Limits both usage and reservations.
         for (which, optional) in [("", false), ("rsvd.", true)] {
             let file = |last| format!("hugetlb.{}.{which}{last}", limit.page_size());
             let files = [&*file("limit_in_bytes"), &*file("max")];
@@ -163,12 +163,12 @@ fn read_memory(memory: &LinuxMemory, wanted: &mut Wanted, warnings: &mut Vec<Str
     let limits = &mut wanted.limits;
     limits.memory = given(memory.limit());
     limits.memory_reservation = given(memory.reservation());
-    // Without a word of it, swap stays without a limit.
+    // If swap is not specified, it stays unlimited.
     limits.memory_swap = given(memory.swap()).or(limits.memory.map(|_| -1));
     limits.memory_swappiness = memory.swappiness().and_then(|value| i64::try_from(value).ok());
     limits.oom_kill_disable = memory.disable_oom_killer().unwrap_or(false);
     if given(memory.kernel()).is_some() {
-        warnings.push("the kernel has no limit of its own memory any more: discarded".to_owned());
+        warnings.push("kernel memory limits are no longer supported by Linux: discarded".to_owned());
     }
     if let Some(limit) = given(memory.kernel_tcp()) {
         let files = ["memory.kmem.tcp.limit_in_bytes", ""];
@@ -227,7 +227,7 @@ fn read_network(network: &LinuxNetwork, wanted: &mut Wanted) {
     }
 }
 
-/// Where the memory's limit goes, the one of memory and swap together goes, too: it could not be lower.
+/// Removing the memory limit also removes the memory plus swap limit, which cannot be lower.
 pub(super) fn lift_swap(news: &mut Value) {
     let memory = &mut news["memory"];
     if memory["limit"].as_i64() == Some(-1) && memory["swap"].as_i64().unwrap_or(0) == 0 {
@@ -235,10 +235,10 @@ pub(super) fn lift_swap(news: &mut Value) {
     }
 }
 
-/// Of these, nothing is as good a value as any.
+/// Fields for which zero is a real value.
 const MAY_BE_ZERO: [&str; 2] = ["burst", "idle"];
 
-/// Puts what is given in `news` in the place of what was there before. Zero, no text and null give nothing.
+/// Merges `news` into `before`. Zero, an empty string and null leave a field unchanged.
 pub(super) fn merge(before: &mut Value, news: Value) {
     match news {
         Value::Null => {}

@@ -1,4 +1,5 @@
-//! From a bundle's config.json to what the kernel's side makes. What it asks for and skep does not do is refused by its name.
+//! Loads and validates a bundle's config.json and converts it for the kernel module. Unsupported features are rejected
+//! by name.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,7 +34,7 @@ use crate::kernel::sys::schedule::MemoryPolicy;
 const PER_LINUX32: u64 = 8;
 /// Room for the memory nodes that a kernel can have.
 const NODE_WORDS: usize = 16;
-/// Mounts that a container can have. The more there are at one place, the longer takes the kernel for the next.
+/// Maximum number of mounts. The more mounts a path has, the longer the kernel takes for the next.
 const MOUNTS_MAX: usize = 10_000;
 /// Hooks that a container can have, each of which is waited for.
 const HOOKS_MAX: usize = 1000;
@@ -55,8 +56,8 @@ pub(super) fn load(bundle: &Path) -> Result<Spec> {
     Ok(specification)
 }
 
-/// Reads a document of the specification's, with the scheduler's flags at a place in it: of two of those, the types that it is read
-/// into know other names.
+/// Parses a specification document that has scheduler flags at the JSON pointer `flags`. Two of them are renamed first,
+/// because the target types spell them differently.
 pub(super) fn parse<T: DeserializeOwned>(text: &[u8], flags: &str) -> serde_json::Result<T> {
     const NAMES: [(&str, &str); 2] =
         [("SCHED_FLAG_RESET_ON_FORK", "SCHED_RESET_ON_FORK"), ("SCHED_FLAG_DL_OVERRUN", "SCHED_FLAG_D_L_OVERRUN")];
@@ -73,7 +74,7 @@ pub(super) fn parse<T: DeserializeOwned>(text: &[u8], flags: &str) -> serde_json
     serde_json::from_slice(text).or_else(renamed)
 }
 
-/// What is asked for beside the bundle.
+/// Options of `create` that are not part of the bundle.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Asked<'a> {
     /// Where compiled filters are kept.
@@ -163,7 +164,7 @@ pub(super) fn resolve(
     })
 }
 
-/// What would keep the machine busy for hours.
+/// Rejects numbers of mounts or hooks that would keep the host busy for hours.
 fn refuse_excess(specification: &Spec) -> Result<()> {
     let mounts = specification.mounts().iter().flatten().count();
     let hooks = specification.hooks().as_ref().map_or(0, |hooks| {
@@ -172,14 +173,14 @@ fn refuse_excess(specification: &Spec) -> Result<()> {
     });
     for (what, count, most) in [("mounts", mounts, MOUNTS_MAX), ("hooks", hooks, HOOKS_MAX)] {
         if count > most {
-            let message = format!("the specification has {count} {what}, and {most} are all that a container can have");
+            let message = format!("the specification has {count} {what}, but the limit for a container is {most}");
             return Err(Error::Invalid(message));
         }
     }
     Ok(())
 }
 
-/// A path that is not absolute would leave open what it is that nobody may see.
+/// Masked paths must be absolute: a relative one would be ambiguous about what is hidden.
 fn masked_paths(linux: &Linux) -> Result<Vec<String>> {
     let paths = linux.masked_paths().clone().unwrap_or_default();
     match paths.iter().find(|path| !path.starts_with('/')) {
@@ -194,11 +195,11 @@ fn mount_label(linux: &Linux, warnings: &mut Vec<String>) -> Option<String> {
     if program::has_selinux() {
         return Some(label);
     }
-    warnings.push(format!("this host has no SELinux: linux.mountLabel {label:?} is left out"));
+    warnings.push(format!("this host has no SELinux: linux.mountLabel {label:?} is ignored"));
     None
 }
 
-/// The links of the host that are to be the container's, and their names there.
+/// The host's network devices to move into the container, with their new names.
 fn links(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<String, String>> {
     let wanted = linux.net_devices().iter().flatten();
     let name_there = |device: &LinuxNetDevice| device.name().clone().filter(|name| !name.is_empty());
@@ -226,7 +227,7 @@ pub(super) fn scope(id: &str, specification: &Spec) -> Result<Scope> {
     Ok(Scope::parse(id, wanted.and_then(Path::to_str).unwrap_or_default())?)
 }
 
-/// The container's place: where the bundle says, or below the root by its id.
+/// The container's cgroup: `cgroupsPath`, or its ID below the root cgroup.
 pub(super) fn cgroup(id: &str, wanted: Option<&Path>) -> Result<CgroupPath> {
     let path = wanted.and_then(Path::to_str).filter(|path| !path.is_empty()).unwrap_or(id).trim_matches('/');
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
@@ -268,7 +269,7 @@ fn id_maps(linux: &Linux, namespaces: &[Namespace]) -> Result<Option<IdMaps>> {
             Err(Error::Invalid("a new user namespace needs linux.uidMappings and linux.gidMappings".to_owned()))
         }
         Some(Namespace { path: None, .. }) => Ok(Some(maps)),
-        // Whoever names a namespace may repeat what it has.
+        // A bundle that joins a namespace may repeat its mappings.
         Some(_) => Ok(None),
         None if is_empty => Ok(None),
         None => Err(Error::Invalid("there are id mappings, but there is no user namespace".to_owned())),
@@ -304,7 +305,7 @@ fn time_offsets(linux: &Linux, own: bool) -> Result<String> {
     Ok(lines)
 }
 
-/// How the kernel treats every program of the container.
+/// Sets the process attributes that apply to every process of the container.
 pub(super) fn treat(treatment: &mut Treatment, linux: &Linux) -> Result<()> {
     treatment.personality = personality(linux)?;
     treatment.memory = linux.memory_policy().as_ref().map(memory_policy).transpose()?;
@@ -381,7 +382,7 @@ fn mount(
             let source = source.ok_or_else(|| Error::Invalid(format!("the bind mount {target} has no source")))?;
             if !options.data.is_empty() {
                 warnings.push(format!(
-                    "a bind mount has no options of a file system: {:?} of {target} is left out",
+                    "a bind mount takes no file system options: {:?} of {target} is ignored",
                     options.data
                 ));
             }
@@ -397,7 +398,7 @@ fn mount(
     Ok(Mount { target, what, options })
 }
 
-/// By which ids a bind mount's files are shown: its own, or with the option alone the container's.
+/// The ID mapping of an idmapped bind mount: its own or, if only the option is given, the container's.
 fn mount_ids(
     wanted: &Wanted,
     options: &mut Options,
@@ -419,7 +420,10 @@ fn mount_ids(
     match (maps, users.and_then(|namespace| namespace.path.clone())) {
         (Some(maps), _) => Ok(Some(Ids::Maps(maps.clone()))),
         (None, Some(path)) => Ok(Some(Ids::At(path))),
-        (None, None) => Err(Error::Invalid(format!("there are no ids to map those of the mount {target} to"))),
+        (None, None) => Err(Error::Invalid(format!(
+            "the idmapped mount {target} has no id mappings, and the \
+                         container has no user namespace"
+        ))),
     }
 }
 

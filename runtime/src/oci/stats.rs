@@ -1,4 +1,4 @@
-//! What a container uses, in the form in which `events` tells it.
+//! A container's resource usage, in the format of the `events` command.
 
 use serde_json::{Value, json};
 

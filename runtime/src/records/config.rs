@@ -1,4 +1,4 @@
-//! What a user asks of a container: everything of `create`, `run` and `update`.
+//! Container configuration: all options of `create`, `run` and `update`.
 //!
 //! Written by `cli` (or the swarm's executor), stored in config.json as it came, together with
 //! what the image added. Unknown fields are tolerated, missing ones are their defaults.
@@ -43,8 +43,8 @@ pub struct ContainerConfig {
     pub hostname: Option<String>,
     /// NIS domain name.
     pub domainname: Option<String>,
-    /// The program is started by an init, which hands signals on to it and reaps orphans. It counts only where the container
-    /// has processes of its own; `None` says nothing, and means the same as `false`.
+    /// Run an init that forwards signals to the program and reaps orphans. Only applies if the container has its own
+    /// PID namespace; `None` means `false`.
     pub init: Option<bool>,
     /// Standard streams are a pseudo-terminal.
     pub tty: bool,
@@ -185,8 +185,7 @@ pub enum MountType {
         /// What is mounted below may be written to although the rest may not.
         #[serde(default)]
         writable_below: bool,
-        /// What SELinux is to call it from now on: `Z` as this container's files, `z` as files of all containers; empty leaves
-        /// it as it is.
+        /// SELinux relabeling: `Z` for this container only, `z` shared by all containers; empty keeps the label.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         relabel: String,
     },
@@ -208,7 +207,7 @@ pub enum MountType {
         #[serde(default)]
         subpath: String,
     },
-    /// What an image has, which nobody can change.
+    /// The files of an image, read-only.
     Image {
         /// Its name, as the user gave it.
         source: String,
@@ -278,15 +277,15 @@ pub struct EndpointConfig {
     pub mac: Option<String>,
     /// Further names on this network.
     pub aliases: Vec<String>,
-    /// Other containers by names that this one alone knows them by.
+    /// Links: aliases for other containers that only this one sees.
     pub links: Vec<Link>,
     /// The highest has the default route.
     pub gateway_priority: i32,
-    /// Ports of the swarm's routing mesh that lead to this container, on the mesh's own network.
+    /// Routing mesh ports that are forwarded to this container, on the ingress network.
     pub published: Vec<PublishedPort>,
 }
 
-/// Another container, under a name of one's own for it.
+/// A link: another container under an alias.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// Its name or id.
@@ -316,7 +315,7 @@ pub enum RestartPolicy {
 pub struct Limits {
     /// CPUs, billionths: a quota in other words, so that there is either the one or the other.
     pub nano_cpus: Option<i64>,
-    /// What the kernel has a word of its own for.
+    /// Limits that map directly to cgroup settings.
     #[serde(flatten)]
     pub cgroup: CgroupLimits,
 }
@@ -358,11 +357,11 @@ pub struct ContainerRecord {
     pub mounts: Vec<MountPoint>,
 }
 
-/// The label that says of which of the swarm's tasks a container is.
+/// The label that holds the ID of a container's swarm task.
 pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 impl ContainerRecord {
-    /// Whether the swarm has made it: it lives once, and another takes its place.
+    /// Whether it is a swarm task, which runs once and is then replaced.
     pub fn is_task(&self) -> bool {
         self.resolved.labels.contains_key(TASK_LABEL)
     }

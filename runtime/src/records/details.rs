@@ -1,4 +1,4 @@
-//! Everything that is known of one container, for whoever shows it.
+//! The full details of one container, for `inspect`.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use crate::runtime::Runtime;
 pub struct ContainerDetails {
     /// What was asked for, and what became of it.
     pub record: ContainerRecord,
-    /// How it stands.
+    /// Its state.
     pub state: ContainerState,
     /// Its networks, while it runs.
     pub sandbox: Option<Sandbox>,
@@ -22,7 +22,7 @@ pub struct ContainerDetails {
     pub files: ContainerFiles,
     /// The cgroup below which its own is.
     pub cgroup_parent: String,
-    /// What SELinux calls its programs and its files; `None` where they have no labels of their own.
+    /// The SELinux labels of its processes and of its files; `None` if it has no labels of its own.
     pub labels: Option<(String, String)>,
 }
 

@@ -11,11 +11,12 @@ use crate::runtime::Runtime;
 /// The setting that says where subnets of networks are taken from.
 const POOLS: &str = "default-address-pools";
 
-/// What containers and images would miss, after where to say it. The rest is about docker's daemon.
+/// Ignored settings that affect containers and images, each group after a hint on how to set it in skep. The rest only
+/// concern dockerd.
 const ELSEWHERE: [(&str, &[&str]); 7] = [
     ("give containers --log-driver and --log-opt", &["log-driver", "log-opts"]),
     (
-        "give containers the flags of `run` for it",
+        "use the corresponding flags of `run`",
         &[
             "default-ulimits",
             "default-shm-size",
@@ -34,20 +35,20 @@ const ELSEWHERE: [(&str, &[&str]); 7] = [
         "set the default bridge by `network create --subnet SUBNET bridge`, and its --ipv6 and --opt",
         &["bip", "fixed-cidr", "fixed-cidr-v6", "ipv6", "mtu", "icc"],
     ),
-    ("give `network create` its --opt", &["default-network-opts"]),
+    ("use `network create --opt`", &["default-network-opts"]),
     ("set SKEP_ROOT, SKEP_RUN_ROOT and SKEP_CGROUP_PARENT", &["data-root", "exec-root", "cgroup-parent"]),
     ("set HTTPS_PROXY, HTTP_PROXY and NO_PROXY", &["proxies", "http-proxy", "https-proxy", "no-proxy"]),
-    ("give `skep agent` the flags for it", &["labels", "node-generic-resources", "metrics-addr"]),
+    ("use the corresponding flags of `skep agent`", &["labels", "node-generic-resources", "metrics-addr"]),
 ];
 
 impl Runtime {
-    /// What docker's settings for this machine say to nobody, and where to say it: a sentence for each place.
+    /// Warnings about settings in Docker's `daemon.json` that skep ignores, one for each way of setting them instead.
     pub fn unheeded_settings(&self) -> Vec<String> {
         daemon_json::read().map_or_else(|error| vec![error.to_string()], |settings| unheeded(&settings))
     }
 }
 
-/// Where docker's settings have subnets taken from that nobody names; nowhere, if they do not say.
+/// The pools for automatically assigned subnets in Docker's settings; empty if there are none.
 pub(crate) fn address_pools() -> Vec<Pool> {
     // Every command calls this. Those that depend on the file report its errors.
     pools(&daemon_json::read().unwrap_or_default()).flatten().collect()

@@ -1,4 +1,4 @@
-//! `ps`: what there is, in short.
+//! Lists container summaries, for `ps`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,7 +30,7 @@ pub struct ContainerSummary {
     pub command: String,
     /// When it was created.
     pub created: Timestamp,
-    /// How it stands.
+    /// Its state.
     pub state: ContainerState,
     /// Exposed ports (`80/tcp`).
     pub exposed: Vec<String>,
@@ -59,7 +59,8 @@ impl ContainerSummary {
     }
 }
 
-/// What a container's directory says of it. One process leaves to the next what lists show, and what tells whether it is sound.
+/// The cached contents of a container's directory. The summary and what is needed to validate it are persisted for the
+/// next process.
 #[derive(Debug)]
 pub(crate) struct Kept {
     /// Without its networks.
@@ -158,7 +159,7 @@ impl Runtime {
     fn summaries(&self, all: bool) -> Result<Vec<ContainerSummary>> {
         let found = self.look_at_all()?;
         if let Err(error) = self.sweep_around(&found) {
-            tracing::warn!(error = %DisplayChain(&error), "not everything was healed");
+            tracing::warn!(error = %DisplayChain(&error), "cannot clean up all leftovers of stopped or removed containers");
         }
         let mut summaries = found.containers;
         summaries.retain(|container| all || container.state.status.is_active());

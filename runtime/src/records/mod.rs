@@ -1,4 +1,4 @@
-//! What is written down about containers and volumes, where it is, and how it is read back.
+//! Stored records of containers and volumes: their formats, their paths, and how they are read.
 
 pub mod config;
 pub(crate) mod details;

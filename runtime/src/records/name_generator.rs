@@ -1,4 +1,4 @@
-//! Names for containers that were given none: an adjective, an underscore, a noun of bees and hives.
+//! Generates names for unnamed containers: an adjective, an underscore and a noun about bees and hives.
 
 const ADJECTIVES: [&str; 40] = [
     "amber", "bold", "brave", "bright", "brisk", "busy", "calm", "clever", "cosy", "daring", "deft", "eager", "fair",
@@ -13,7 +13,7 @@ const NOUNS: [&str; 40] = [
     "skep", "swarm", "thyme", "wax", "willow", "worker",
 ];
 
-/// A name nobody chose, for what was given none; after a few attempts with a number.
+/// Generates a random name; after a few attempts, with a number appended.
 pub fn made_up_name(attempt: usize) -> String {
     let random: [u8; 2] = rand::random();
     let adjective = ADJECTIVES[usize::from(random[0]) % ADJECTIVES.len()];

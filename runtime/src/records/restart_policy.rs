@@ -1,4 +1,4 @@
-//! Whether and when an ended container is started again. Pure.
+//! Restart policy and exponential backoff for containers that have exited. Pure.
 
 use std::time::Duration;
 

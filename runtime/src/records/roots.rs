@@ -1,4 +1,4 @@
-//! Where everything of one node is kept.
+//! The directory layout of one node's persistent and runtime state.
 //!
 //! ```text
 //! ROOT/                            survives a reboot
@@ -46,7 +46,7 @@ use crate::kernel::filesystem::unmount;
 /// The name of the directory in which a container shares its `/dev/shm`.
 pub(crate) const SHARED_MEMORY: &str = "shm";
 
-/// The places and the cgroup that make up one node; several nodes can live on one machine.
+/// The directories and the cgroup that make up one node; several nodes can run on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roots {
     /// Survives a reboot (`--root`, /var/lib/skep).
@@ -68,12 +68,12 @@ impl Default for Roots {
 }
 
 impl Roots {
-    /// What a hidden command is told of them, and of the container that it is about.
+    /// The arguments that pass these roots and a container ID to a hidden command.
     pub(crate) fn arguments<'a>(&'a self, id: &'a str) -> [&'a std::ffi::OsStr; 4] {
         [self.root.as_ref(), self.run_root.as_ref(), self.cgroup_parent.as_ref(), id.as_ref()]
     }
 
-    /// Makes both directories. What is in them is believed, also where it says what is to be removed or ended.
+    /// Creates both directories and checks their owner. Their contents are trusted, including what to remove or kill.
     ///
     /// # Errors
     /// One of them belongs to another user.
@@ -114,7 +114,7 @@ impl Roots {
         self.root.join("volumes")
     }
 
-    /// Volumes that are elsewhere, and the containers for which they are mounted.
+    /// Volumes backed by their own mount, and the containers for which they are mounted.
     pub(crate) fn volumes_in_use(&self) -> PathBuf {
         self.run_root.join("volumes")
     }
@@ -127,7 +127,7 @@ impl Roots {
         self.run_root.join("ahead")
     }
 
-    /// How containers have ended whose disk did not take it.
+    /// Fallback exit states of containers whose state.json could not be written.
     pub(crate) fn ended(&self) -> PathBuf {
         self.run_root.join("ended")
     }
@@ -179,8 +179,8 @@ impl ContainerPaths {
         self.directory.join("config.json")
     }
 
-    /// What config.json is called once removal has begun. The name says whether the anonymous
-    /// volumes go, too: whoever carries the removal on has to know.
+    /// The name of config.json once removal has started. It records whether the anonymous volumes are removed too,
+    /// which a resumed removal needs to know.
     pub(crate) fn removing(&self, volumes: bool) -> PathBuf {
         self.directory.join(if volumes { "removing-volumes.json" } else { "removing.json" })
     }
@@ -272,7 +272,7 @@ impl ContainerPaths {
         self.run.join("state")
     }
 
-    /// Where images are mounted for a moment, in mount namespaces that nobody else has.
+    /// A temporary mount point for images, used in private mount namespaces.
     pub(crate) fn image(&self) -> PathBuf {
         self.run.join("image")
     }
@@ -310,7 +310,7 @@ impl ContainerPaths {
 /// The file name of [`ContainerPaths::api_socket`].
 pub(crate) const API_SOCKET: &str = "api.sock";
 
-/// Where a cgroup is: below the root, also where it does not begin there. So docker's driver `cgroupfs` has it.
+/// Makes a cgroup path absolute. A relative path is below the root, as with Docker's `cgroupfs` driver.
 ///
 /// # Errors
 /// [`Error::InvalidConfig`] if it leads elsewhere.

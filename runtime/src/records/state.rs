@@ -1,4 +1,4 @@
-//! How a container stands: state.json.
+//! A container's runtime state: state.json.
 //!
 //! Written by the shim while it lives, else by a command under the container's lock; read by
 //! everyone without a lock, since it is replaced by rename. Invariant: a state that says
@@ -22,7 +22,7 @@ use crate::error::Result;
 use crate::files::{self, Durability};
 use crate::records::roots::ContainerPaths;
 
-/// Where in its life a container is.
+/// The lifecycle status of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
@@ -69,7 +69,7 @@ impl fmt::Display for Status {
     }
 }
 
-/// A process that is looked at again and again.
+/// A cached liveness check for a process that is polled repeatedly.
 #[derive(Debug, Default)]
 pub(crate) struct Watched {
     is_known: AtomicBool,
@@ -83,14 +83,14 @@ impl Watched {
         Self { mark: mark.map(OnceLock::from).unwrap_or_default(), ..Self::default() }
     }
 
-    /// What no other process has until the next boot, once it was found alive; from Linux 6.9 on. To ask for it takes less time
-    /// than a look into /proc.
+    /// The process's pidfd inode, unique until the next boot (Linux 6.9 and later), once it was found alive. Checking
+    /// it is faster than reading /proc.
     pub(crate) fn mark(&self) -> Option<u64> {
         self.mark.get().copied()
     }
 
-    /// As [`ProcessId::is_alive`], for the same process each time. From the second time on it is held (pidfd_open(2)), and asked
-    /// without a look for it.
+    /// As [`ProcessId::is_alive`], for the same process each time. From the second call on, a pidfd is kept open and
+    /// polled.
     pub(crate) fn is_alive(&self, process: ProcessId) -> bool {
         if let Some(held) = self.held.get() {
             return has_not_ended(held);
@@ -129,7 +129,7 @@ fn has_not_ended(process: &OwnedFd) -> bool {
 pub struct ContainerState {
     /// Version of this format.
     pub version: u32,
-    /// Where in its life it is.
+    /// Its lifecycle status.
     pub status: Status,
     /// Its first process, while there is one.
     pub init: Option<ProcessId>,
@@ -153,13 +153,13 @@ pub struct ContainerState {
     pub stopped_by_user: bool,
     /// What the health checks say; `None` without any.
     pub health: Option<Health>,
-    /// It stops by itself unless it is told again and again to go on.
+    /// It stops by itself unless its lease is renewed.
     pub leased: bool,
 }
 
 impl ContainerState {
-    /// Replaces state.json, also while the disk is full: else nobody would learn how the container has ended, or that it was
-    /// to stay down.
+    /// Replaces state.json, even when the disk is full: otherwise the exit status, or that it must stay stopped, would
+    /// be lost.
     pub(crate) fn store(&self, paths: &ContainerPaths, durability: Durability) -> Result<()> {
         files::store_with_reserve(&paths.state(), self, durability)
     }
@@ -213,7 +213,7 @@ pub struct HealthResult {
     pub output: String,
 }
 
-/// Exit code of a container whose shim was killed, and which was killed for it.
+/// Exit code of a container that was killed because its shim was.
 pub(crate) const KILLED: i32 = 137;
 
 /// How long a shim may take to go, or to start its container.

@@ -1,7 +1,7 @@
-//! What the state of a container lets a verb do: the one table, and docker's words for a refusal.
+//! The table of operations allowed in each container state, and Docker's errors for those that are not.
 //!
-//! Asked by every verb of `lifecycle` and `streams`. Pure: whoever has to act on the answer holds the container's
-//! lock, or asks the shim, which knows better.
+//! Used by every operation in `lifecycle` and `streams`. Pure: a caller that acts on the result holds the container's
+//! lock, or asks the shim, which has the current state.
 //!
 //! | | created | running | paused | restarting | removing | exited | dead |
 //! |---|---|---|---|---|---|---|---|
@@ -59,7 +59,7 @@ impl Status {
         matches!(self, Self::Running)
     }
 
-    /// Whether its terminal has somebody who would see its size.
+    /// Whether its terminal can be resized.
     pub(crate) const fn can_resize(self) -> bool {
         matches!(self, Self::Running)
     }
@@ -119,8 +119,8 @@ impl Verb {
         }
     }
 
-    /// Refuses what the state does not allow. `container` is what the words call it: its name for
-    /// [`Verb::Remove`], what the user said for [`Verb::Start`], else its id.
+    /// Rejects an operation that the state does not allow. `container` is used in the error: the name for
+    /// [`Verb::Remove`], the user's input for [`Verb::Start`], otherwise the ID.
     ///
     /// # Errors
     /// One of the errors for states of containers, in docker's words.

@@ -1,5 +1,5 @@
-//! The options of a volume, as docker's driver `local` takes them: `type`, `device` and `o`, the words of mount(8), or the `size` of
-//! one with files of its own.
+//! Parses the options of Docker's `local` volume driver: `type`, `device` and `o` as for mount(8), or the `size` of a
+//! plain directory volume.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use skep_common::human;
 
 use crate::error::{Error, Result};
 
-/// What is mounted in the place of a volume's own files.
+/// The mount that backs a volume, instead of a plain directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Source {
     /// `nfs`, `ext4`…; `none` for a directory.
@@ -45,7 +45,7 @@ impl Source {
         Ok(Some(source))
     }
 
-    /// Whether its files are gone as soon as nobody has mounted it.
+    /// Whether its files are lost when it is unmounted.
     pub(crate) fn is_memory(&self) -> bool {
         matches!(self.kind.as_str(), "tmpfs" | "ramfs")
     }
@@ -90,8 +90,7 @@ impl Source {
 pub(crate) fn own_size(options: &BTreeMap<String, String>) -> Result<Option<u64>> {
     let Some(text) = options.get("size") else { return Ok(None) };
     if options.len() > 1 {
-        let message = "size is for a volume with files of its own, without type, device and o: a tmpfs takes its size with \
-                       o=size=…";
+        let message = "size cannot be combined with type, device or o: a tmpfs takes its size with o=size=…";
         return Err(Error::InvalidConfig(message.to_owned()));
     }
     let size = human::parse_binary_size(text).map_err(|error| Error::InvalidConfig(error.to_string()))?;

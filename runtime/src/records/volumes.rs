@@ -32,7 +32,7 @@ use crate::records::config::{self, MountType};
 use crate::records::volume_options::{Source, own_size};
 use crate::runtime::Runtime;
 
-/// How the name of a directory begins that was a volume.
+/// Name prefix of the directory of a volume that is being removed.
 const GONE: &str = ".gone-";
 
 /// A volume.
@@ -133,7 +133,7 @@ impl Volumes {
         made
     }
 
-    /// Makes a whole volume the one of this name, unless somebody else has made that meanwhile.
+    /// Renames a complete volume directory to this name, unless another process has created that volume meanwhile.
     fn put_in_place(&self, whole: &Path, name: &str) -> Result<Volume> {
         let _lock = self.lock()?;
         if let Some(volume) = self.load(name)? {
@@ -145,7 +145,7 @@ impl Volumes {
         fs::rename(whole, &directory).map_err(|error| match error.kind() {
             io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
                 Error::InvalidConfig(format!(
-                    "{} is there, and is no volume: move it away, or have it be one (volume create {name})",
+                    "{} exists but is not a volume: move it away, or adopt it as one (volume create {name})",
                     directory.display()
                 ))
             }
@@ -205,18 +205,18 @@ impl Volumes {
         files::remove_tree(&self.runtime.roots().volumes_in_use().join(name))?;
         let directory = self.directory().join(name);
         quota::release(&directory, &self.data(name));
-        // Else who is killed might leave files without their record. A full disk may have no room for another name.
+        // Renamed first, so that a kill cannot leave files without their record. On a full disk the rename may fail.
         let gone = self.directory().join(format!("{GONE}{}", names::random_id()));
         files::remove_tree(if fs::rename(&directory, &gone).is_ok() { &gone } else { &directory })?;
         self.runtime.journal().volume("destroy", name);
         Ok(())
     }
 
-    /// Removes what is left of those who were killed while they made or removed a volume. The caller holds the lock.
+    /// Removes leftovers of processes killed while creating or removing a volume. The caller holds the lock.
     fn sweep(&self) {
         for entry in fs::read_dir(self.directory()).into_iter().flatten().flatten() {
             let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
-            // A name that somebody has chosen will be asked for again, and files are not ours to remove.
+            // A user-chosen name will be requested again, and existing files must not be removed.
             let is_unmade = || {
                 let is_empty = fs::read_dir(self.data(&name)).map_or(true, |mut files| files.next().is_none());
                 names::is_id(&name) && matches!(self.load(&name), Ok(None)) && is_empty
@@ -278,7 +278,7 @@ impl Volumes {
         // What is there without being on record becomes the volume's, but is not ours to remove.
         let is_new = fs::symlink_metadata(&directory).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         if !is_new {
-            // Whoever made it was killed before it was on record.
+            // The process that created it was killed before it wrote the record.
             quota::release(&directory, &self.data(name));
         }
         let made = self.make_data(name).and_then(|()| self.limit(name, options));
@@ -332,7 +332,7 @@ impl Volumes {
         self.get(name)
     }
 
-    /// Takes back a volume that was made for a container that never came to be, unless another has it.
+    /// Removes a volume created for a container whose creation failed, unless another container uses it.
     pub(crate) fn discard(&self, name: &str) {
         if let Err(error) = self.remove(name, true) {
             tracing::warn!(volume = name, %error, "volume left behind");

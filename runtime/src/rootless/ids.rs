@@ -1,4 +1,4 @@
-//! Which ids of the machine a user has beside his own, by subuid(5) and subgid(5).
+//! Maps a rootless user's subordinate IDs, from subuid(5) and subgid(5), into a user namespace.
 //!
 //! Only the distribution's `newuidmap` and `newgidmap`, which are set-user-id programs, can give them to a user namespace.
 
@@ -10,8 +10,8 @@ use nix::unistd::{getgid, getuid};
 
 use crate::kernel::bundle::users::Range;
 
-/// Gives the user namespace of a process its ids: the user's own as root, and after it those that the machine's owner has set
-/// apart for him. Returns what the user should know where these cannot be had.
+/// Writes the ID maps of a process's user namespace: the user's own ID as root, followed by the subordinate ranges.
+/// Returns a warning if those are not available.
 pub(super) fn give(pid: i32, login: Option<&str>) -> io::Result<Option<String>> {
     let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
@@ -40,7 +40,7 @@ pub(super) fn give(pid: i32, login: Option<&str>) -> io::Result<Option<String>> 
     )))
 }
 
-/// Without any privilege, a user can have himself.
+/// Maps only the user's own ID, which needs no privilege.
 fn own_alone(pid: i32, uid: u32, gid: u32) -> io::Result<()> {
     let write = |file: &str, text: String| fs::write(format!("/proc/{pid}/{file}"), text);
     write("setgroups", "deny".to_owned())?;
@@ -65,7 +65,7 @@ pub(crate) fn name_of(uid: u32, passwd: &str) -> Option<String> {
     line.split(':').next().map(str::to_owned)
 }
 
-/// One's own id as 0, and behind it those that a file has for one of these names.
+/// The user's own ID mapped to 0, followed by the ranges that the file lists for one of these names.
 pub(crate) fn ranges(text: &str, names: &[&str], own: u32) -> Vec<Range> {
     let mut ranges = vec![[0, own, 1]];
     let mut next = 1_u32;

@@ -1,7 +1,7 @@
-//! The keeper: a process that holds the user's namespaces while there are containers in them, or commands at work.
+//! The keeper: a process that holds a rootless user's namespaces open while containers or commands use them.
 //!
-//! It does nothing but wait for a lock of which everybody there has a share. One that was killed is followed by another, in the
-//! same namespaces, as long as a container runs.
+//! It only waits for a lock that every process in the namespaces holds shared. If it is killed while a container runs,
+//! another is started in the same namespaces.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
@@ -19,7 +19,7 @@ use crate::kernel::{cgroup, process};
 use crate::records::roots::Roots;
 use crate::shim_log;
 
-/// Of which everybody in the namespaces has a share.
+/// The lock that every process in the namespaces holds shared.
 pub(super) fn lock(run_root: &Path) -> PathBuf {
     run_root.join("keeper.lock")
 }
@@ -29,13 +29,13 @@ fn record(run_root: &Path) -> PathBuf {
     run_root.join("keeper.json")
 }
 
-/// The one that is at work.
+/// The running keeper, if any.
 fn present(roots: &Roots) -> Result<Option<ProcessId>> {
     let keeper: Option<ProcessId> = files::load(&record(&roots.run_root))?;
     Ok(keeper.filter(|keeper| keeper.is_alive()))
 }
 
-/// Who has to be there as long as a container of an ordinary user: the keeper, and who leads out of his network.
+/// The PIDs that must live as long as a rootless container: the keeper and the user-mode network program.
 pub(crate) fn attendants(roots: &Roots) -> Vec<i32> {
     let Ok(Some(keeper)) = present(roots) else { return Vec::new() };
     let net = Net::open(NetPaths::new(&roots.root, &roots.run_root));
@@ -43,7 +43,7 @@ pub(crate) fn attendants(roots: &Roots) -> Vec<i32> {
     [keeper.pid].into_iter().chain(leader).collect()
 }
 
-/// The namespaces that are held, if any are. Whoever has a share of the lock keeps them.
+/// The keeper's namespaces, if it runs. They stay while the caller holds the shared lock.
 pub(super) fn namespaces(roots: &Roots) -> Result<Option<Namespaces>> {
     match present(roots)? {
         Some(keeper) => Namespaces::of_process(keeper).map(Some).map_err(Error::system("open (the user's namespaces)")),
@@ -61,14 +61,14 @@ pub(super) fn start(roots: &Roots) -> Result<()> {
         // The keeper is the only writer then.
         drop(writer);
         match reader.read(&mut [0])? {
-            0 => Err(io::Error::other("it has ended: see shims.log")),
+            0 => Err(io::Error::other("it exited: see shims.log")),
             _ => Ok(()),
         }
     };
     begun().map_err(failed)
 }
 
-/// The keeper's whole life; the result is its exit code.
+/// The keeper's entry point; returns its exit code.
 pub(crate) fn main(roots: &Roots) -> i32 {
     shim_log::keep(&roots.root);
     match keep(roots) {
@@ -76,7 +76,7 @@ pub(crate) fn main(roots: &Roots) -> i32 {
         // The directory is gone with the user's session.
         Err(Error::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => {
-            tracing::error!(error = %DisplayChain(&error), "the keeper of the user's namespaces has ended");
+            tracing::error!(error = %DisplayChain(&error), "the keeper of the user's namespaces failed");
             1
         }
     }
@@ -87,7 +87,7 @@ fn keep(roots: &Roots) -> Result<()> {
     nix::unistd::chdir("/").map_err(|errno| Error::system("chdir")(errno.into()))?;
     files::store_for_now(&record(&roots.run_root), &process::own_id())?;
     io::stdout().write_all(b"1").and_then(|()| io::stdout().flush()).map_err(Error::system("write"))?;
-    // Containers outlast the session that this process was begun in, and so has it to: to look for cgroups is to be among the
+    // Containers outlive the session that started this process, so it must too: probing for cgroups moves it into the
     // user's own.
     cgroup::are_available();
     let _alone = FileLock::exclusive(&lock(&roots.run_root))?;

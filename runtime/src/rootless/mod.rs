@@ -1,4 +1,5 @@
-//! Containers of an ordinary user, who is root among them: in a user namespace of his own, with mounts of his own.
+//! Rootless mode: an unprivileged user's containers run in that user's own user and mount namespaces, where the user is
+//! root.
 //!
 //! ```text
 //! skep COMMAND ──joins──→ user and mount namespace ←──holds── keeper
@@ -10,7 +11,7 @@
 //! and names asked for, as by any program of the user's; what containers have of it is [`skep_net`]'s.
 //!
 //! Invariants:
-//! - **All containers below one run root are in the same two namespaces**: nobody could enter another's.
+//! - **All containers below one run root are in the same two namespaces**: otherwise commands could not enter them.
 //! - **Nothing stays** when the last container and the last command have ended.
 //! - Nothing here needs a privilege, but for `newuidmap` and `newgidmap` of the distribution.
 
@@ -27,14 +28,14 @@ use crate::error::Result;
 use crate::files::FileLock;
 use crate::records::roots::Roots;
 
-/// A share in the user's namespaces: they are there as long as somebody has one.
+/// A shared lock that keeps the user's namespaces alive while it is held.
 #[derive(Debug)]
 pub struct Presence {
     _share: FileLock,
 }
 
 impl Presence {
-    /// For who is there already; `None` where the containers are root's.
+    /// For a process that is already in the namespaces; `None` if the containers are rootful.
     pub(crate) fn keep(run_root: &Path) -> Result<Option<Self>> {
         let lock = keeper::lock(run_root);
         if !lock.exists() {
@@ -44,13 +45,13 @@ impl Presence {
     }
 }
 
-/// Makes this process root in its user's own namespaces, which are made if need be. `login` is his name, where /etc/passwd does
-/// not have it. Returns what the user should know, too.
+/// Makes this process root in its user's namespaces, creating them if necessary. `login` is the user's name, for when
+/// /etc/passwd does not have it. Also returns warnings for the user.
 ///
 /// The caller has one thread, and keeps the result until its end.
 ///
 /// # Errors
-/// The kernel, or the machine's owner, gives ordinary users no such namespaces; the errors say what does.
+/// The kernel or the administrator does not allow unprivileged user namespaces; the errors say how to allow them.
 pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String>)> {
     roots.claim()?;
     let presence = Presence { _share: FileLock::shared(&keeper::lock(&roots.run_root))? };
@@ -58,7 +59,7 @@ pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String
         return there.join().map(|()| (presence, Vec::new()));
     }
     let _making = FileLock::exclusive(&roots.run_root.join("keeper.making"))?;
-    // Somebody may have been quicker.
+    // Another process may have created them meanwhile.
     if let Some(there) = keeper::namespaces(roots)? {
         return there.join().map(|()| (presence, Vec::new()));
     }

@@ -1,4 +1,4 @@
-//! The user's two namespaces: joined where they are held, and made.
+//! Creates or joins the user and mount namespaces of rootless mode.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,11 +24,11 @@ use crate::kernel::sys::{self, Fork};
 use crate::records::roots::Roots;
 use crate::records::state::ContainerState;
 
-/// How long killed programs may take to end, and the time between two looks.
+/// How long killed processes may take to exit, and the polling interval.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// The namespaces, opened: whoever is in them may end.
+/// Open handles to the namespaces, which stay valid when their processes exit.
 #[derive(Debug)]
 pub(super) struct Namespaces {
     users: File,
@@ -44,7 +44,8 @@ impl Namespaces {
         if process.is_alive() { Ok(opened) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
-    /// Those that a lost keeper has held, by a shim, which has the mounts open in which its clean-up is to be done.
+    /// Recovers the namespaces of a dead keeper from a shim, which holds its starter's mount namespace open for
+    /// cleanup.
     pub(super) fn of_shims(roots: &Roots) -> Option<Self> {
         let mut shims = states(roots).filter_map(|state| state.shim.filter(|shim| shim.is_alive()));
         shims.find_map(|shim| {
@@ -61,7 +62,8 @@ impl Namespaces {
         let joined =
             setns(&self.users, CloneFlags::CLONE_NEWUSER).and_then(|()| setns(&self.mounts, CloneFlags::CLONE_NEWNS));
         joined.map_err(|errno| Error::system("setns (into the user's namespaces)")(errno.into()))?;
-        // Whoever enters mounts comes in at their root. A directory that is gone is not missed before it is asked for.
+        // Entering a mount namespace resets the working directory. If the old one is gone, that only matters once it is
+        // used.
         here.and_then(std::env::set_current_dir).ok();
         Ok(())
     }
@@ -76,8 +78,8 @@ fn states(roots: &Roots) -> impl Iterator<Item = ContainerState> {
     })
 }
 
-/// Kills the programs that go on without shims in namespaces that nobody can join any more, and waits for their end. Only who
-/// is outside, as this process still is, may do so: from within new ones they are somebody else's.
+/// Kills processes that run without a shim in namespaces that can no longer be joined, and waits for them. This must be
+/// done before entering new namespaces, from which they cannot be signalled.
 pub(super) fn end_orphans(roots: &Roots) {
     let boot = skep_common::procfs::boot_id();
     let is_orphaned = |state: &ContainerState| state.boot_id == boot && !state.shim.is_some_and(ProcessId::is_alive);
@@ -85,7 +87,7 @@ pub(super) fn end_orphans(roots: &Roots) {
     orphans.retain(|init| match process::signal(*init, libc::SIGKILL) {
         Ok(()) => true,
         Err(error) => {
-            tracing::warn!(pid = init.pid, %error, "a program without a shim cannot be ended");
+            tracing::warn!(pid = init.pid, %error, "cannot kill a container process that has no shim");
             false
         }
     });
@@ -102,14 +104,14 @@ pub(super) fn make(login: Option<&str>) -> Result<Vec<String>> {
     let helper = match sys::fork().map_err(Error::system("fork"))? {
         Fork::Child => {
             drop(channel);
-            // Stays outside, where the ids are given out. It ends without a word when nobody asks for any.
+            // Stays outside the namespace to write its ID maps. Exits silently if it is not asked to.
             if wait_for_byte(far_end.as_fd()).is_ok() {
                 match ids::give(own, login) {
                     Ok(warning) => {
                         warning.into_iter().for_each(|text| tell(far_end.as_fd(), &Message::Warning(text), None))
                     }
                     Err(error) => {
-                        let error = setup_error("cannot have the ids of /etc/subuid and /etc/subgid", error);
+                        let error = setup_error("cannot map the ids of /etc/subuid and /etc/subgid", error);
                         tell(far_end.as_fd(), &Message::Failed(error), None);
                     }
                 }
@@ -140,7 +142,7 @@ pub(super) fn make(login: Option<&str>) -> Result<Vec<String>> {
     Ok(report.warnings)
 }
 
-/// Mounts of this process' own, which follow those of the machine.
+/// Enters a new mount namespace that receives the host's mounts as a slave.
 fn have_mounts() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)

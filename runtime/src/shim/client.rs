@@ -1,4 +1,4 @@
-//! One connection to the control socket.
+//! One client connection to the shim's control socket.
 //!
 //! Invariants: nothing here blocks; what waits to be sent is bounded. The client a container was
 //! started for slows the container down when it does not read; any other one is cut off.
@@ -10,20 +10,20 @@ use std::os::unix::net::UnixStream;
 use crate::streams::control::Request;
 use crate::streams::framed::FramedSocket;
 
-/// Waiting output from which on the first client slows the container down, bytes.
+/// Bytes of pending output above which the first client applies backpressure to the container.
 const SLOW: usize = 128 << 10;
-/// Waiting output with which another client is cut off, bytes.
+/// Bytes of pending output above which any other client is disconnected.
 const TOO_SLOW: usize = 1 << 20;
 
 /// A client.
 #[derive(Debug)]
 pub(super) struct Client {
     socket: FramedSocket,
-    /// What it came for, once it has said so.
+    /// Its request, once received.
     pub(super) request: Option<Request>,
     /// The container was started for it.
     first: bool,
-    /// It has said that it leaves.
+    /// It has detached.
     left: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Everyone who speaks to a shim, and the control socket at which they arrive.
+//! The shim's control socket and its connected clients.
 
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -45,13 +45,14 @@ impl Clients {
         self.listener.as_fd()
     }
 
-    /// Lets in a client that was there before the container: this one waits for it, as for whom it is started.
+    /// Adds a client that connected before the container started. The container blocks for it, as for the client that
+    /// started it.
     pub(super) fn admit_first(&mut self, stream: UnixStream) -> Option<usize> {
         self.list.push(Client::new(stream, true).ok()?);
         Some(self.list.len() - 1)
     }
 
-    /// Lets in whoever has arrived.
+    /// Accepts all pending connections.
     pub(super) fn admit(&mut self) {
         loop {
             match self.listener.accept() {
@@ -97,7 +98,7 @@ impl Clients {
         }
     }
 
-    /// One life is over, and another will come: tells those who do not wait for that one.
+    /// A run has ended and a restart follows: notifies the clients that only wait for this run.
     pub(super) fn life_over(&mut self, exit_code: i32) {
         let payload = serde_json::to_vec(&Ended { exit_code }).unwrap_or_default();
         for client in &mut self.list {

@@ -1,4 +1,4 @@
-//! The end of a container's lives: on record, then another one, or everything given back.
+//! Handles a container's exit in the shim: records it, then schedules a restart or releases its resources.
 
 use std::mem;
 use std::time::Instant;
@@ -54,20 +54,20 @@ impl Shim {
     pub(super) fn tear_down(&mut self) {
         // Its sockets hold the container's network namespace, whose links would outlive it.
         self.dns = None;
-        // The next one that starts looks whether they are free.
+        // The next container to start checks that the ports are free.
         self.ports.let_go();
-        // Who is told of the end finds all that was said.
+        // A client notified of the exit must find the complete log.
         self.output.log.close();
         if self.state.status.is_active() {
             self.state.status = Status::Exited;
             self.save();
         }
         if let Err(error) = self.give_back() {
-            tracing::error!(container.id = %self.place.id, error = %DisplayChain(&error), "not everything was torn down");
+            tracing::error!(container.id = %self.place.id, error = %DisplayChain(&error), "cannot fully tear down the container");
         }
         if self.place.paths.record().exists() {
             let shim = self.state.shim.take();
-            // After a power cut a shim of before means the same.
+            // Not synced: after a power cut, a stale shim entry means the same.
             let written = self.store(Durability::Whole);
             if written.is_err() {
                 self.told(self.leave_word(shim));
@@ -76,7 +76,7 @@ impl Shim {
         }
     }
 
-    /// Who finds this shim gone and the container said to run would take both for killed.
+    /// Writes the exit state to a fallback file. Without it, a dead shim and a state of running would look like a kill.
     fn leave_word(&self, shim: Option<ProcessId>) -> Result<()> {
         let directory = self.place.roots.ended();
         files::make_directory(&directory)?;

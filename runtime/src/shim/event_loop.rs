@@ -1,4 +1,4 @@
-//! The shim's loop: one poll(2), one handler for each thing that can happen.
+//! The shim's event loop: one poll(2) call, with one handler for each event source.
 
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::records::state::{HealthResult, Status};
 use crate::{files, kernel};
 
 impl Shim {
-    /// Minds the container until its last life is over.
+    /// Supervises the container until its last run has ended.
     pub(super) fn mind(&mut self) {
         loop {
             for (source, events) in self.wait() {
@@ -116,7 +116,7 @@ impl Shim {
         }
     }
 
-    /// Does what is due; true when the last life is over.
+    /// Handles expired timers; true when the last run has ended.
     fn on_time(&mut self) -> bool {
         let now = Instant::now();
         if let Some(life) = self.phase.life_mut()

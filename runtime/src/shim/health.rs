@@ -1,4 +1,4 @@
-//! What health checks conclude. Pure; the probes themselves are run by the shim.
+//! Derives a container's health status from probe results. Pure; the probes themselves are run by the shim.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ impl Health {
         Self { status: HealthStatus::Starting, failing_streak: 0, log: Vec::new() }
     }
 
-    /// Takes in one probe; says whether the conclusion changed.
+    /// Records one probe result; returns whether the status changed.
     pub(crate) fn record(&mut self, check: &HealthCheck, result: HealthResult, uptime: Duration) -> bool {
         let before = self.status;
         if result.exit_code == 0 {

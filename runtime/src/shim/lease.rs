@@ -1,5 +1,5 @@
-//! How long a container may run unless its shim is told that it may go on: for what must not outlive whoever looks after
-//! it. The kernel wakes the shim, also when the machine has slept meanwhile.
+//! Container leases: the shim stops a container unless its lease is renewed, so that it cannot outlive its supervisor.
+//! The timer also counts time during which the host is suspended.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -11,7 +11,7 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use super::Shim;
 use crate::error::{Error, Result};
 
-/// Why a container was stopped, for whoever looks at it later.
+/// The error recorded for a container whose lease expired.
 const OVER: &str = skep_common::error::LEASE_EXPIRED;
 
 /// The time that is left.
@@ -41,7 +41,7 @@ impl Shim {
     /// Has the container run until then, or for ever.
     ///
     /// # Errors
-    /// As [`Lease::until`]: then what was said before counts.
+    /// As [`Lease::until`]; the previous lease then stays in force.
     pub(super) fn set_lease(&mut self, until_ms: Option<u64>) -> Result<()> {
         self.lease = until_ms.map(Lease::until).transpose().map_err(Error::system("timerfd"))?;
         if self.state.leased != self.lease.is_some() {

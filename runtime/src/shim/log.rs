@@ -1,8 +1,7 @@
-//! The way of a container's output to its log.
+//! Routes a container's output from the shim to its log.
 //!
-//! The shim writes to a file itself, and to nothing else: whatever may take its time is done by `skep __log`
-//! ([`crate::logs::remote`]), to which lines are passed as that one takes them, and by `skep __compress`, for which the container
-//! waits where it has to.
+//! The shim itself only writes to a file. Anything that may block is done by `skep __log` ([`crate::logs::remote`]),
+//! which gets lines as fast as it accepts them, and by `skep __compress`, for which the container waits if necessary.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -20,11 +19,11 @@ use crate::logs::lines::Lines;
 use crate::logs::remote::FAREWELL;
 use crate::logs::settings::LogSettings;
 
-/// Waiting lines from which on the container waits, too, bytes.
+/// Bytes of pending lines above which the container blocks.
 const BEHIND: usize = 64 << 10;
-/// How long the other process may take to say whether it can send.
+/// How long the log process may take to report whether it can send.
 const BEGINNING: Duration = Duration::from_secs(60);
-/// The time between two attempts to have another one, where the last was killed.
+/// Minimum time between attempts to respawn a killed log process.
 const ANEW: Duration = Duration::from_secs(1);
 
 /// How long the end of a container waits for files to be compressed, so that no other one outgrows its size.
@@ -40,7 +39,7 @@ pub(super) struct Log {
     keeper: Keeper,
 }
 
-/// Who keeps the lines.
+/// Where the lines go.
 enum Keeper {
     Nobody,
     /// This process.
@@ -58,10 +57,10 @@ impl Log {
         Self { lines: Lines::default(), keeper }
     }
 
-    /// Sees to it that there is somebody to keep what comes.
+    /// Starts the log process, if one is needed.
     ///
     /// # Errors
-    /// [`Error::LogDriver`]: nobody is where the log is to go.
+    /// [`Error::LogDriver`]: the collector is unreachable.
     pub(super) fn begin(&mut self) -> Result<()> {
         match &mut self.keeper {
             Keeper::There(passage) => passage.begin(),
@@ -131,9 +130,9 @@ impl Keeper {
     }
 }
 
-/// The way to `skep __log`. What waits for it is bounded: by the container, which waits too, or by what it may lose.
+/// The connection to `skep __log`. Its buffer is bounded, either by blocking the container or by dropping lines.
 struct Passage {
-    /// What says whose log it is.
+    /// The arguments that identify the container.
     arguments: Vec<std::ffi::OsString>,
     /// `None` where there is no such process.
     socket: Option<UnixStream>,
@@ -171,7 +170,7 @@ impl Passage {
             socket.set_read_timeout(Some(BEGINNING)).and_then(|()| BufReader::new(&socket).read_line(&mut answer));
         match (read, answer.trim_end()) {
             (Ok(1..), "") => {}
-            (Ok(0), _) => return Err(refused("the process that sends it was killed".to_owned())),
+            (Ok(0), _) => return Err(refused("the log process was killed".to_owned())),
             (Ok(_), words) => return Err(refused(words.to_owned())),
             (Err(error), _) => return Err(refused(error.to_string())),
         }
@@ -180,7 +179,7 @@ impl Passage {
         Ok(())
     }
 
-    /// Starts the process. `which` says whether somebody has to be there to get the log.
+    /// Spawns the process. `which` says whether the collector has to be reachable at start.
     fn spawn(&mut self, which: &str) -> std::io::Result<UnixStream> {
         self.began = Instant::now();
         let (near, far) = UnixStream::pair()?;
@@ -214,7 +213,7 @@ impl Passage {
         }
     }
 
-    /// Has another process in the place of one that was killed, now and then.
+    /// Replaces a killed log process, rate-limited.
     fn begin_anew(&mut self) -> bool {
         if self.began.elapsed() < ANEW {
             return false;

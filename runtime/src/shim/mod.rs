@@ -19,8 +19,8 @@
 //! | ended | the exit on record; another life, or none | `end`, `restart` |
 //! | torn down | everything given back, farewell to the clients, gone | `end` |
 //!
-//! Invariants: single-threaded; never blocks on a client, or on whoever gets the log; the only writer of state.json while it
-//! lives, and of the log, if no process of its own is; holds nothing that is not needed until the end.
+//! Invariants: single-threaded; never blocks on a client or on the log collector; the only writer of state.json while
+//! it lives, and of the log unless a log process is; holds nothing that is not needed until the end.
 
 mod client;
 mod clients;
@@ -72,7 +72,7 @@ use crate::streams::early_attach;
 /// How likely the kernel is to end a shim when memory runs out: as docker's.
 const OOM_SCORE: i32 = -998;
 
-/// Which container a shim minds, and where that one's things are.
+/// The container that a shim supervises, and its paths.
 struct Place {
     roots: Roots,
     paths: ContainerPaths,
@@ -89,9 +89,9 @@ struct Shim {
     state: ContainerState,
     phase: Phase,
     backoff: Backoff,
-    /// The machine goes down: no next life now.
+    /// The host is shutting down: do not restart.
     going_down: bool,
-    /// Who has stopped the container removes it next.
+    /// The client that stopped the container removes it next.
     is_being_removed: bool,
     /// When the memory is given back that the container's start has taken.
     trim_at: Option<Instant>,
@@ -100,13 +100,13 @@ struct Shim {
     output: Output,
     /// The container's name server.
     dns: Option<Server>,
-    /// Its published ports: nobody else can take them.
+    /// Its published ports, reserved so that no other program can bind them.
     ports: Ports,
     /// An ordinary user's namespaces are there as long as a shim is.
     _presence: Option<Presence>,
     /// `None`: the container runs for as long as it likes.
     lease: Option<Lease>,
-    /// What the container's files in memory hold, for each of its lives.
+    /// The contents of the container's in-memory files, for every run.
     files: Handed,
 }
 
@@ -130,18 +130,19 @@ pub(crate) fn main(roots: Roots, id: String) -> i32 {
     }
 }
 
-/// Lets go of all that a process has of the one that started it; it is nobody's child already.
+/// Detaches this process from what it inherited from its starter; it is already an orphan.
 fn part(starter: &UnixStream) -> Result<()> {
     kernel::prepare_process()?;
     inherited::leave_caller(c"skep-shim", starter.as_fd())?;
     nix::sys::prctl::set_child_subreaper(true)
         .map_err(|errno| Error::system("prctl(PR_SET_CHILD_SUBREAPER)")(errno.into()))?;
-    // A machine out of memory should end a program, and whoever minds it tell so. It takes a privilege.
+    // Out of memory, the host should kill a container's program and leave the shim to report it. This needs a
+    // privilege.
     inherited::set_oom_score(Some(OOM_SCORE)).ok();
     Ok(())
 }
 
-/// A shim's whole life, once it has its order.
+/// The shim's main function, once it has received its start request.
 fn run(given: Given) -> Result<()> {
     let Given { place, mut starter, order, first_client, dns, files, lock } = given;
     let signals = signals::block()?;
@@ -159,7 +160,7 @@ fn run(given: Given) -> Result<()> {
     };
     namespaces::release(own_network(&launch), &place.roots, sources.chain(shared_memory));
     let state = enter_name(&place.paths, order.restarted)?;
-    // Under the lock: who comes later finds a container that runs.
+    // Under the lock: a client that comes later finds a running container.
     let waiting = early_attach::call(&place.roots, &place.id);
     drop(lock);
     let clients = Clients::listen(&place.paths)?;
@@ -214,7 +215,7 @@ fn own_network(launch: &Launch) -> Option<&Path> {
     }
 }
 
-/// Puts this shim's name into state.json: from here on the container's state is its business.
+/// Records this shim in state.json: from here on it owns the container's state.
 fn enter_name(paths: &ContainerPaths, restarted: bool) -> Result<ContainerState> {
     let before: ContainerState = files::load(&paths.state())?.unwrap_or_default();
     let state = ContainerState {
@@ -243,8 +244,8 @@ impl Shim {
         self.told(self.store(Durability::Whole));
     }
 
-    /// No disk is waited for on behalf of a container that is removed at its end: it is after a power cut, too, whatever it is said
-    /// to have been.
+    /// Skips the disk sync for a container that is removed on exit: it is also removed after a power cut, whatever its
+    /// recorded state.
     fn store(&self, durability: Durability) -> Result<()> {
         let is_passing = self.rules.auto_remove || self.is_being_removed;
         self.state.store(&self.place.paths, if is_passing { Durability::Volatile } else { durability })
@@ -252,16 +253,16 @@ impl Shim {
 
     fn told(&self, written: Result<()>) {
         if let Err(error) = written {
-            tracing::error!(container.id = %self.place.id, %error, "state not written");
+            tracing::error!(container.id = %self.place.id, %error, "cannot write the container's state");
         }
     }
 
-    /// Puts into the journal what has become of the container.
+    /// Writes a container event to the journal.
     fn tell(&self, action: &str, more: &[(&str, &str)]) {
         Journal::new(&self.place.roots).container_at(&self.place.paths, action, more);
     }
 
-    /// Whether the container is not to begin another life.
+    /// Whether the container must not be restarted.
     fn is_ending(&self) -> bool {
         self.state.stopped_by_user || self.going_down
     }

@@ -1,4 +1,4 @@
-//! What a shim's mount namespace has no business holding.
+//! Unmounts other containers' mounts from the shim's mount namespace, so that the shim does not pin them.
 //!
 //! The shim's namespace is a copy of the host's. Where the host's mounts are not shared, what is
 //! unmounted there later stays mounted here: every other container's network namespace, bound to
@@ -22,7 +22,7 @@ use crate::records::roots::{Roots, SHARED_MEMORY};
 pub(super) fn release<'a>(own: Option<&Path>, roots: &Roots, used: impl Iterator<Item = &'a Path>) {
     let namespaces = NetPaths::new(&roots.root, &roots.run_root).namespaces();
     if let Err(error) = release_together(own, &namespaces) {
-        tracing::warn!(%error, "the container's network namespace is lost");
+        tracing::warn!(%error, "cannot remount the container's network namespace");
     }
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     // The table has no symbolic links in its paths.
@@ -32,7 +32,7 @@ pub(super) fn release<'a>(own: Option<&Path>, roots: &Roots, used: impl Iterator
     let is_used = |path: &Path| used.iter().any(|used| path.starts_with(used));
     for path in passing(&table, &volumes, &containers).filter(|path| Some(path) != own.as_ref() && !is_used(path)) {
         if let Err(errno) = umount2(&path, MntFlags::MNT_DETACH) {
-            tracing::debug!(path = %path.display(), %errno, "not let go");
+            tracing::debug!(path = %path.display(), %errno, "cannot unmount another container's mount");
         }
     }
 }

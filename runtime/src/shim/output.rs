@@ -1,4 +1,4 @@
-//! The way of a container's output: from its standard streams to the log and to the clients.
+//! Forwards a container's output from its standard streams to the log and to attached clients.
 
 use super::Place;
 use super::clients::Clients;
@@ -31,7 +31,7 @@ impl Output {
         self.log.is_behind() || clients.hold_up()
     }
 
-    /// Passes on some of what is there, until somebody for whom the container has to wait is behind.
+    /// Forwards a burst of output, stopping early if the log or a client applies backpressure.
     pub(super) fn pass(&mut self, stream: LogStream, ends: &mut StreamEnds, clients: &mut Clients) {
         for _ in 0..BURST {
             if !self.pass_once(stream, ends, clients) || self.holds_up(clients) {

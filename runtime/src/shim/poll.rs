@@ -1,4 +1,4 @@
-//! One poll(2) over everything that can happen to a shim.
+//! The shim's event sources and the poll(2) call over them.
 
 use std::os::fd::BorrowedFd;
 
@@ -25,9 +25,9 @@ pub(super) enum Source {
     Dns,
     /// The process has ended that listens at the published ports.
     Ports,
-    /// A client has come to one of them whom nobody passes on.
+    /// A client has connected to a published port that has no proxy process yet.
     Door,
-    /// The time is over that the container was given.
+    /// The container's lease has expired.
     Lease,
     /// A client says something, reads again, or is gone.
     Client(usize),

@@ -1,8 +1,9 @@
-//! A container's published ports on the machine.
+//! Reserves a container's published ports on the host and supervises their userland proxy.
 //!
-//! Root's are led to the container by rules, and only held by the shim, so that no other program gets them. For an ordinary user
-//! a process of their own, `skep __ports`, listens there and passes clients on; it ends with the shim, and one that has ended
-//! before is followed by another. Root's have it, too, once a client comes over IPv6 that no rule leads to the container.
+//! For rootful containers, DNAT rules forward the ports, and the shim only reserves them so that no other program binds
+//! them. For rootless ones, a proxy process, `skep __ports`, listens and forwards connections; it exits with the shim
+//! and is restarted if it exits earlier. Rootful containers also get the proxy once an IPv6 client arrives that no rule
+//! forwards.
 
 use std::io::{self, BufRead, BufReader};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -25,9 +26,9 @@ use crate::shim_log;
 #[derive(Debug, Default)]
 pub(super) struct Ports {
     held: HeldPorts,
-    /// Where clients come in that no rule leads on.
+    /// Listeners for the clients that no rule forwards.
     doors: Option<Doors>,
-    /// To the process that listens there, and since when it does.
+    /// The socket to the proxy process, and when it started.
     listening: Option<(UnixStream, Instant)>,
     /// When another one is to begin.
     next: Option<Instant>,
@@ -57,13 +58,13 @@ impl Ports {
         self.next = None;
     }
 
-    /// Can be read once a client waits whom nobody passes on.
+    /// Becomes readable when a client is waiting and no proxy runs.
     pub(super) fn client(&self) -> Option<BorrowedFd<'_>> {
         let is_alone = self.listening.is_none() && self.next.is_none();
         self.doors.as_ref().filter(|_| is_alone).map(AsFd::as_fd)
     }
 
-    /// Can be read once the process has ended that listens there: it says nothing more.
+    /// Becomes readable when the proxy process has exited: it sends nothing else.
     pub(super) fn end(&self) -> Option<BorrowedFd<'_>> {
         self.listening.as_ref().map(|(stream, _)| stream.as_fd())
     }
@@ -76,7 +77,7 @@ impl Ports {
     /// The process that listened there has ended.
     pub(super) fn on_end(&mut self, place: &Place) {
         let Some((_, since)) = self.listening.take() else { return };
-        tracing::warn!(container.id = %place.id, "who listened at its published ports has ended: another one follows");
+        tracing::warn!(container.id = %place.id, "the port proxy exited and will be restarted");
         self.next = Some(Instant::now() + self.backoff.next(since.elapsed()));
     }
 
@@ -86,7 +87,7 @@ impl Ports {
             return;
         }
         self.next = None;
-        // At doors, the next client is waited for.
+        // With IPv6 listeners, the proxy is only started for the next client.
         if self.doors.is_none() {
             self.start(place);
         }
@@ -98,13 +99,13 @@ impl Ports {
             Ok(stream) => self.listening = Some((stream, Instant::now())),
             Err(error) => {
                 self.next = Some(Instant::now() + self.backoff.next(Duration::ZERO));
-                tracing::warn!(container.id = %place.id, error = %DisplayChain(&error), "nobody listens at its published ports");
+                tracing::warn!(container.id = %place.id, error = %DisplayChain(&error), "cannot start the proxy for the published ports");
             }
         }
     }
 }
 
-/// Starts the process that listens at a container's ports, or at `doors` alone, and waits until it does.
+/// Starts the proxy for a container's ports, or only for `doors`, and waits until it listens.
 fn listen(place: &Place, doors: Option<&Doors>) -> Result<UnixStream> {
     let start = || -> io::Result<UnixStream> {
         let (near, far) = UnixStream::pair()?;
@@ -114,23 +115,21 @@ fn listen(place: &Place, doors: Option<&Doors>) -> Result<UnixStream> {
         doors.map_or(Ok(()), |doors| hand_over(&near, doors))?;
         Ok(near)
     };
-    let near = start().map_err(Error::system("start who listens at the published ports"))?;
+    let near = start().map_err(Error::system("start the proxy for the published ports"))?;
     let mut answer = String::new();
     let read = BufReader::new(&near).read_line(&mut answer);
     match (read, answer.trim_end()) {
         (Ok(1..), "") => Ok(near),
         (Ok(1..), refusal) => Err(Error::Refused(refusal.to_owned())),
-        (Ok(0), _) => {
-            Err(Error::Refused("who was to listen at the published ports was killed: see shims.log".to_owned()))
-        }
-        (Err(error), _) => Err(Error::system("read (who listens at the published ports)")(error)),
+        (Ok(0), _) => Err(Error::Refused("the proxy for the published ports was killed: see shims.log".to_owned())),
+        (Err(error), _) => Err(Error::system("read (from the port proxy)")(error)),
     }
 }
 
 /// As many sockets as go with one message.
 const SOCKETS_MAX: usize = 8;
 
-/// Sends the sockets of doors; the last message is empty.
+/// Sends the IPv6 listening sockets; the last message is empty.
 fn hand_over(stream: &UnixStream, doors: &Doors) -> io::Result<()> {
     let sockets = doors.sockets();
     let count = sockets.chunks(SOCKETS_MAX).len();
@@ -153,8 +152,8 @@ fn take_over(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
     }
 }
 
-/// The life of that process; the result is its exit code. Its standard input is the mount namespace in which the user's network
-/// is found, its standard output the shim.
+/// The proxy's entry point; returns its exit code. Its standard input is the mount namespace that has the user's
+/// network, and its standard output is the socket to the shim.
 pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     shim_log::keep(&roots.root);
     nix::sys::prctl::set_name(c"skep-ports").ok();
@@ -170,7 +169,7 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     match lead() {
         Ok(()) => 0,
         Err(error) => {
-            tracing::error!(container.id = %id, error = %DisplayChain(&error), "nobody is led to its published ports");
+            tracing::error!(container.id = %id, error = %DisplayChain(&error), "the proxy for the published ports failed");
             1
         }
     }

@@ -1,4 +1,4 @@
-//! Health checks under way: one probe at a time, executed in the container as `exec` does it.
+//! Runs health check probes, one at a time, in the container as `exec` does.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -31,7 +31,7 @@ pub(super) struct Prober {
     /// When the next probe begins.
     pub(super) next: Instant,
     running: Option<Running>,
-    /// Since when the container stands still.
+    /// When the container was paused.
     paused: Option<Instant>,
 }
 
@@ -74,7 +74,8 @@ impl Prober {
         self.paused.get_or_insert(now);
     }
 
-    /// Gives a probe the time back that it has stood still, and no more: one that hangs has to end between pauses, too.
+    /// Extends a probe's deadline by exactly the time it was paused, so that a hanging probe still times out between
+    /// pauses.
     pub(super) fn resume(&mut self, now: Instant) {
         if let (Some(since), Some(running)) = (self.paused.take(), &mut self.running) {
             running.deadline += now.saturating_duration_since(since);

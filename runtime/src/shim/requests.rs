@@ -1,4 +1,4 @@
-//! What clients ask of a shim, and how it is done.
+//! Handlers for client requests on the shim's control socket.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,7 +21,7 @@ use crate::records::state::Status;
 use crate::streams::control::{Request, kind};
 
 impl Shim {
-    /// Lets in those who have waited for the container, and said what they want.
+    /// Adds the clients that connected before the container started, and handles their requests.
     pub(super) fn admit_waiting(&mut self, waiting: Vec<(UnixStream, Request)>) {
         for (stream, request) in waiting {
             if let Some(index) = self.clients.admit_first(stream) {
@@ -114,12 +114,12 @@ impl Shim {
         }
     }
 
-    /// Whether the container stands still for a client that is there.
+    /// Whether a connected client holds the container frozen.
     fn is_held(&self) -> bool {
         self.clients.iter().any(|client| !client.is_gone() && client.request == Some(Request::Hold))
     }
 
-    /// Has the container stand still as long as the client is there, whatever becomes of that.
+    /// Freezes the container for as long as the client stays connected.
     fn hold(&mut self, index: usize) {
         let held = match self.state.status {
             Status::Paused => Ok(()),
@@ -135,10 +135,10 @@ impl Shim {
         }
     }
 
-    /// Answers for the names of other networks. Returns where, as JSON.
+    /// Reloads the DNS server for the container's current networks. Returns its ports as JSON.
     fn renew_names(&mut self) -> Result<Vec<u8>> {
         let launch = Launch::load(&self.place.paths)?;
-        let missing = || Error::InvalidConfig("the container has no names".to_owned());
+        let missing = || Error::InvalidConfig("the container has no embedded DNS server".to_owned());
         let config = start::names(launch.dns.as_ref().ok_or_else(missing)?);
         match &mut self.dns {
             Some(server) => server.change(config),
@@ -154,9 +154,9 @@ impl Shim {
         Ok(serde_json::to_vec(&ports).unwrap_or_default())
     }
 
-    /// Changes what the files in memory hold, now and for later lives, and tells the program.
+    /// Replaces the contents of the in-memory files, now and for later runs, and signals the program.
     fn replace_files(&mut self, source: &Path, sizes: &[Option<u64>], signals: &[Option<i32>]) -> Result<()> {
-        let failed = || Error::system("read what files in memory hold");
+        let failed = || Error::system("read the contents of the in-memory files");
         self.files = File::open(source).and_then(|news| self.files.changed(news, sizes)).map_err(failed())?;
         let contents = self.files.read().map_err(failed())?;
         let mut wanted = BTreeSet::new();
@@ -186,7 +186,7 @@ impl Shim {
         }
     }
 
-    /// Asks the program to end, and sees to it that it does: signal, patience, SIGKILL.
+    /// Stops the program: sends the stop signal, then SIGKILL after the timeout.
     pub(super) fn stop(&mut self, signal: Option<i32>, timeout: Option<i64>) {
         let signal = signal.unwrap_or(self.rules.stop_signal);
         self.signal(signal);
@@ -211,7 +211,7 @@ impl Shim {
         }
     }
 
-    /// A frozen process takes no signal, whoever froze it.
+    /// A frozen process handles no signal, so it is thawed regardless of what froze it.
     fn thaw(&mut self) {
         if self.state.status == Status::Paused || Cgroup::find(&self.rules.cgroup).is_ok_and(|own| own.is_frozen()) {
             self.freeze(false).ok();
@@ -233,7 +233,7 @@ impl Shim {
             Some(prober) => prober.resume(Instant::now()),
             None => {}
         }
-        // Whoever held it until now has nothing to let go any more.
+        // Any earlier hold ends here.
         for index in self.clients.indices() {
             let client = self.clients.at(index);
             if client.request == Some(Request::Hold) {

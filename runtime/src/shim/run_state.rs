@@ -1,4 +1,4 @@
-//! Where in its lives a container is: each is one run of its program, from a start to its end.
+//! The shim's run state. A run is one execution of the container's program, from a start to its exit.
 
 use std::time::Instant;
 
@@ -10,19 +10,19 @@ use crate::launch::Launch;
 use crate::records::config::{HealthCheck, RestartPolicy};
 use crate::streams::stdio::StreamEnds;
 
-/// What there is of the container now.
+/// The container's current phase.
 pub(super) enum Phase {
-    /// Its first life begins.
+    /// Its first run is starting.
     Beginning,
-    /// Its program runs, or stands still.
+    /// Its program is running or paused.
     Running(Box<Life>),
-    /// One life is over, the next begins at this time.
+    /// A run has ended; the next starts at this time.
     Between(Instant),
-    /// The last life is over.
+    /// The last run has ended.
     Over,
 }
 
-/// What goes when the program ends.
+/// The state of one run, dropped when the program exits.
 pub(super) struct Life {
     /// The program: the container's first process.
     pub(super) init: ProcessId,
@@ -33,14 +33,14 @@ pub(super) struct Life {
     pub(super) memory_files: Option<MemoryFiles>,
     /// `None` without health checks.
     pub(super) prober: Option<Prober>,
-    /// Kills for want of memory that the cgroup had counted when it began.
+    /// The cgroup's OOM kill count when the run started.
     pub(super) oom_kills: u64,
     /// When a stop becomes a kill.
     pub(super) kill_at: Option<Instant>,
 }
 
 impl Phase {
-    /// The life there is.
+    /// The current run, if any.
     pub(super) fn life(&self) -> Option<&Life> {
         match self {
             Self::Running(life) => Some(life),
@@ -48,7 +48,7 @@ impl Phase {
         }
     }
 
-    /// The life there is, to change something in it.
+    /// The current run, if any, for modification.
     pub(super) fn life_mut(&mut self) -> Option<&mut Life> {
         match self {
             Self::Running(life) => Some(life),
@@ -57,7 +57,7 @@ impl Phase {
     }
 }
 
-/// What launch.json says about how to mind the container. The rest of it is large, and read anew when needed.
+/// The supervision settings from launch.json. The rest of that file is large, and is read again when needed.
 pub(super) struct Rules {
     /// The only one that may change: `update` asks to read it again.
     pub(super) policy: RestartPolicy,

@@ -1,4 +1,4 @@
-//! Signals to a shim: the ends of its children, and the end of the machine.
+//! The shim's signal handling: child exits and host shutdown.
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};

@@ -1,4 +1,4 @@
-//! The beginning of each of a container's lives: made by the kernel's side, program started, on record.
+//! Starts each run of a container in the shim: creates it in the kernel, starts its process and records the state.
 
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
@@ -24,7 +24,7 @@ use crate::records::config::{ContainerRecord, NetworkMode};
 use crate::records::state::{Health, Status};
 use crate::streams::stdio::StreamEnds;
 
-/// A shim keeps for so long what the start has brought into memory: the end of a short life needs much of it again.
+/// How long after a start the shim waits before trimming its memory: the exit of a short run needs much of it again.
 const SHORT_LIFE: Duration = Duration::from_millis(200);
 
 /// What a container's name server answers from.
@@ -42,7 +42,7 @@ pub(super) fn names(settings: &DnsSettings) -> Config {
 /// The container's name server, which answers from this process; without it, the container still runs.
 pub(super) fn name_server(settings: &DnsSettings, (udp, tcp): (OwnedFd, OwnedFd)) -> Option<Server> {
     Server::new(names(settings), udp.into(), tcp.into())
-        .inspect_err(|error| tracing::warn!(%error, "no name server for the container"))
+        .inspect_err(|error| tracing::warn!(%error, "cannot start the container's DNS server"))
         .ok()
 }
 
@@ -58,19 +58,20 @@ impl Shim {
     /// Makes the container and runs its program. Returns what the user should know.
     ///
     /// # Errors
-    /// The container cannot be made, or its program not be run. Nothing of this life is left then, but what
+    /// The container cannot be created, or its program cannot be run. Nothing of this run is left then, except what
     /// `tear_down` removes.
     pub(super) fn begin(&mut self, mut launch: Launch) -> Result<Vec<String>> {
         require_joined(&launch)?;
         self.output.log.begin()?;
-        launch.container.contents = self.files.read().map_err(Error::system("read what files in memory hold"))?;
+        launch.container.contents =
+            self.files.read().map_err(Error::system("read the contents of the in-memory files"))?;
         let (mut ends, stdio) =
             StreamEnds::new(launch.container.process.terminal, launch.stdin_open).map_err(Error::system("pipe2"))?;
         let mut created = kernel::create(&launch.container, &self.place.paths.bundle(), stdio)?;
         if let Some(master) = created.pty_master.take() {
             ends.set_terminal(master, launch.stdin_open).map_err(Error::system("open the terminal"))?;
         }
-        // Once more: what it has joined by number by now is what was meant.
+        // Checked again, in case a PID was reused before its namespace was joined.
         let started = require_joined(&launch).and_then(|()| Ok(kernel::start(&mut created)?));
         if let Err(error) = started {
             kill(Pid::from_raw(created.init_pid), Signal::SIGKILL).ok();
@@ -97,7 +98,7 @@ impl Shim {
         self.state.oom_killed = false;
         self.state.error = String::new();
         self.state.health = self.rules.health_check.as_ref().map(|_| Health::starting());
-        // Of the life before.
+        // Left by the previous run.
         files::remove_replaced(&self.place.paths.health())?;
         self.store(Durability::Durable)?;
         self.tell("start", &[]);
@@ -105,7 +106,7 @@ impl Shim {
         Ok(created.warnings)
     }
 
-    /// Begins the next life, or puts it off; false when there is none.
+    /// Starts the next run, or postpones it; false if there will be none.
     pub(super) fn begin_again(&mut self) -> bool {
         let again = Launch::load(&self.place.paths).and_then(|launch| {
             let record: Option<ContainerRecord> = files::load(&self.place.paths.record())?;
@@ -146,7 +147,7 @@ impl Shim {
         }
     }
 
-    /// Puts on record, in docker's words, why a life did not begin.
+    /// Records why a run failed to start, with Docker's message.
     pub(super) fn not_begun(&mut self, error: &Error) -> (String, i32) {
         let (message, exit_code) = match error {
             Error::Kernel(source) => {

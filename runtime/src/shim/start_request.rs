@@ -1,4 +1,4 @@
-//! What a shim is told by its starter, and what it tells it.
+//! The shim's startup handshake: the start request from its starter, and the report back.
 //!
 //! The starter sends one message, with the descriptors, and reads one line: the report.
 
@@ -14,13 +14,13 @@ use crate::kernel::secret_files::Handed;
 use crate::records::roots::Roots;
 use crate::streams::control::{Order, StartReport};
 
-/// What a shim has been given.
+/// The start request and the descriptors that came with it.
 pub(super) struct Given {
     pub(super) place: Place,
     /// To the starter.
     pub(super) starter: UnixStream,
     pub(super) order: Order,
-    /// For whom the container is started.
+    /// The client that is attached from the start.
     pub(super) first_client: Option<UnixStream>,
     /// The name server's sockets: UDP, TCP.
     pub(super) dns: Option<(OwnedFd, OwnedFd)>,
@@ -30,21 +30,21 @@ pub(super) struct Given {
     pub(super) lock: Option<OwnedFd>,
 }
 
-/// Takes the order.
+/// Receives the start request.
 ///
 /// # Errors
 /// The starter is gone, or has sent something else.
 pub(super) fn receive(roots: Roots, id: String, starter: UnixStream) -> Result<Given> {
-    let (text, fds) = descriptors::receive(&starter).map_err(Error::system("receive the order"))?;
+    let (text, fds) = descriptors::receive(&starter).map_err(Error::system("receive the start request"))?;
     let order: Order =
         serde_json::from_slice(&text).map_err(|source| Error::Damaged { path: "order".into(), source })?;
     let mut fds = fds.into_iter();
     let lock = fds.next();
     let missing = || io::Error::from(io::ErrorKind::UnexpectedEof);
-    let mounts = fds.next().ok_or_else(missing).map_err(Error::system("receive the order"))?;
+    let mounts = fds.next().ok_or_else(missing).map_err(Error::system("receive the start request"))?;
     let first_client = if order.attach { fds.next().map(UnixStream::from) } else { None };
     let dns = if order.dns { fds.next().zip(fds.next()) } else { None };
-    let files = fds.next().ok_or_else(missing).map_err(Error::system("receive the order"))?;
+    let files = fds.next().ok_or_else(missing).map_err(Error::system("receive the start request"))?;
     let files = Handed::received(files.into(), order.files.clone());
     let paths = roots.container(&id);
     Ok(Given { place: Place { roots, paths, id, mounts }, starter, order, first_client, dns, files, lock })

@@ -1,6 +1,6 @@
-//! `attach`: the streams of a container's own program.
+//! `attach`: connects to the standard streams of a container's main process.
 //!
-//! Called by whoever serves people or programs, from any thread; `start` makes the same session before the program runs.
+//! Called by the CLI and the API server, from any thread; `start` creates the same session before the program runs.
 
 use crate::error::Result;
 use crate::records::transitions::Verb;

@@ -1,12 +1,11 @@
-//! What a client says to a program in a container and hears from it, as bytes of a [`Session`](super::session::Session)'s
-//! socket.
+//! Encodes client input and decodes process output on the socket of a [`Session`](super::session::Session).
 //!
 //! Does no input and output itself: a loop of poll(2) and an async runtime both drive it.
 
 use crate::error::{Error, Result};
 use crate::streams::control::{self, Decoder, Ended, kind};
 
-/// What a client says.
+/// A message from the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Input<'a> {
     /// Bytes for the program's standard input.
@@ -20,15 +19,15 @@ pub enum Input<'a> {
         /// Characters in a line.
         columns: u16,
     },
-    /// Nobody reads the output any more: an executed program without a terminal gets SIGPIPE when it writes on. The output
-    /// of a container goes to its log all the same.
+    /// The client no longer reads the output: an exec process without a terminal gets SIGPIPE on its next write. A
+    /// container's output still goes to its log.
     EndOfOutput,
-    /// The client leaves, and the program's input stays open. (Where a client goes without a word, the input ends, unless
-    /// it is a terminal.)
+    /// The client detaches and the program's input stays open. (If a client just disconnects, the input is closed,
+    /// unless it is a terminal.)
     Leave,
 }
 
-/// What a client hears.
+/// A message to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// From the program's standard output, or its terminal.

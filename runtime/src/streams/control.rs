@@ -1,5 +1,5 @@
-//! What is said over a shim's control socket, over the socket to its starter, and between the process behind `exec` and
-//! its client.
+//! The wire protocol of the shim's control socket, of the socket to its starter, and between the `exec` helper and its
+//! client.
 //!
 //! A connection to a shim begins with one [`Request`] from the client, a connection to the process behind `exec` with
 //! one [`ExecOrder`]; what follows depends on it. Frames: one byte kind, four bytes length (big endian), then that many
@@ -59,7 +59,7 @@ pub(crate) enum Request {
     Attach { stdin: bool, stdout: bool, stderr: bool },
     /// `ENDED` when the container ends; with `next`, also when it ends to be restarted.
     Wait { next: bool },
-    /// `stop`: signal, patience, SIGKILL; then `ENDED`. `None` is what the container says.
+    /// `stop`: the signal, then SIGKILL after the timeout; then `ENDED`. `None` uses the container's setting.
     Stop {
         signal: Option<i32>,
         timeout: Option<i64>,
@@ -73,7 +73,7 @@ pub(crate) enum Request {
     Pause,
     /// Thaw; then `DONE`.
     Unpause,
-    /// Freeze for as long as the connection is there: `DONE` once it is so. Who stands still already is left alone.
+    /// Freeze for as long as the connection is open; `DONE` once frozen. An already paused container is left alone.
     Hold,
     /// Terminal size; then `DONE`.
     Resize { rows: u16, columns: u16 },
@@ -96,11 +96,11 @@ pub(crate) struct ExecOrder {
     /// The container's first process.
     pub(crate) init: ProcessId,
     pub(crate) options: ExecOptions,
-    /// Nobody listens: without streams, or with a terminal that is kept open.
+    /// No client is attached: no streams, or a terminal that is kept open.
     pub(crate) detached: bool,
 }
 
-/// A program that was ordered runs.
+/// The response when the requested program is running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Begun {
     /// The program, as the host sees it.
@@ -108,7 +108,7 @@ pub(crate) struct Begun {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Why a program that was ordered does not run.
+/// Why the requested program did not start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum NotBegun {
@@ -116,7 +116,7 @@ pub(crate) enum NotBegun {
     Process(ProcessError),
     /// The container has ended.
     NotRunning,
-    /// The container stands still.
+    /// The container is paused.
     Paused,
     /// Anything else, with its causes.
     Other(String),

@@ -1,15 +1,17 @@
-//! Clients that come before the program: docker's attaches to a container and waits for its end, and only then starts it.
+//! Attach and wait before start: Docker's client attaches to a container and waits for its exit, and only then starts
+//! it.
 //!
 //! ```text
 //! RUN_ROOT/ahead/NAME.sock    where a client listens
 //! RUN_ROOT/ahead/ID.NAME      for which container, and what it wants of its program: a `Request` as JSON
 //! ```
 //!
-//! Whoever starts the container, its shim calls them all before the program runs: they miss nothing. Where the container is
-//! removed, or cannot be started, they are called and turned away. A client that was killed leaves two files until then.
+//! However the container is started, its shim connects to all these clients before the program runs, so they miss
+//! nothing. If the container is removed or fails to start, they are sent a refusal. A killed client leaves its two
+//! files until then.
 //!
-//! Invariant: **who comes holds the container's lock, and so does who calls**, unless it is the container's shim, for whose
-//! end one who comes waits.
+//! Invariant: **a client registers under the container's lock, and connecting to clients also takes it**, except in the
+//! container's shim, whose exit a registering client waits for.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -50,7 +52,7 @@ pub struct Awaited {
 }
 
 impl Runtime {
-    /// As [`Runtime::attach`]; of a container that does not run, the streams of its next life, from their first byte on.
+    /// As [`Runtime::attach`]; for a container that is not running, the streams of its next run, from the first byte.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`], [`Error::Paused`], [`Error::Restarting`].
@@ -65,7 +67,7 @@ impl Runtime {
         self.attach(&record.id, attach).map(Ahead::Running)
     }
 
-    /// The end of a container's present life, or of the next one where it does not run: nothing else comes of the session.
+    /// A session that only reports the exit of the container's current run or, if it is not running, of its next.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`]; [`Error::NotRunning`] for one that ends right now.
@@ -125,7 +127,7 @@ impl Awaited {
         }
     }
 
-    /// Where the container's shim will call, for whoever waits for more than this.
+    /// The listener that the container's shim will connect to, for callers with their own event loop.
     ///
     /// # Errors
     /// There are too many open files.
@@ -133,7 +135,8 @@ impl Awaited {
         self.listener.try_clone().map_err(Error::system("dup"))
     }
 
-    /// The session with who has called there. Of a container that will not be started, its first word is [`Error::Refused`].
+    /// The session on an accepted connection. If the container will not be started, its first message is
+    /// [`Error::Refused`].
     ///
     /// # Errors
     /// The connection is broken.
@@ -151,10 +154,10 @@ impl Drop for Awaited {
     }
 }
 
-/// Calls those who wait for a container, each of them once.
+/// Connects once to each client that waits for a container.
 pub(crate) fn call(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
     let directory = roots.ahead();
-    // Nobody has ever waited where there is none.
+    // Without the directory, no client has ever waited.
     let Ok(entries) = fs::read_dir(&directory) else { return Vec::new() };
     let mut called = Vec::new();
     for entry in entries.flatten() {
@@ -162,7 +165,7 @@ pub(crate) fn call(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
         let name = file.to_str().and_then(|name| name.strip_prefix(id)?.strip_prefix('.'));
         let Some(name) = name else { continue };
         let request: Option<Request> = files::load(&entry.path()).ok().flatten();
-        // Nobody is there of a client that was killed.
+        // The connection fails if the client was killed.
         let socket = files::open_socket(&directory, &format!("{name}.sock"), UnixStream::connect).ok();
         forget(roots, id, name);
         called.extend(socket.zip(request));
@@ -170,7 +173,7 @@ pub(crate) fn call(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
     called
 }
 
-/// Tells those who wait for a container that there will be nothing to wait for.
+/// Tells the clients that wait for a container that it will not start.
 pub(crate) fn turn_away(roots: &Roots, id: &str) {
     for (mut socket, _) in call(roots, id) {
         let refusal = control::frame(kind::REFUSED, b"the container was not started");

@@ -1,4 +1,4 @@
-//! A socket on which frames come and go, without ever blocking.
+//! A non-blocking socket that sends and receives frames.
 //!
 //! Held by the shim for each of its clients, and by the process behind `exec` for its only one. How much may wait to be
 //! sent is its holder's business.
@@ -21,7 +21,7 @@ pub(crate) struct FramedSocket {
     /// It goes as soon as everything is sent.
     closing: bool,
     gone: bool,
-    /// The other side reads no more. What it said before is still to be read: its end shows there.
+    /// The peer no longer reads. Its earlier data can still be read, followed by EOF.
     deaf: bool,
 }
 

@@ -1,8 +1,7 @@
-//! How a container ended of whose end nobody was told: its shim hung up without a word.
+//! Determines a container's exit code when its shim closed the connection without reporting one.
 //!
-//! Called by `wait`, `stop` and whoever is attached. A shim that was killed lets its sockets go
-//! before it counts as ended, and another command may be quicker at healing what it left: what
-//! state.json says at that moment is not how this life ended.
+//! Called by `wait`, `stop` and attached clients. A killed shim's sockets close before it counts as dead, and another
+//! command may repair the container first, so state.json at that moment does not show how this run ended.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -17,7 +16,7 @@ use crate::runtime::Runtime;
 const DEATH_PATIENCE: Duration = Duration::from_secs(5);
 
 impl Runtime {
-    /// The exit code of the life that `shim` minded, after healing what it left.
+    /// The exit code of the run that `shim` supervised, after repairing what it left.
     ///
     /// # Errors
     /// [`Error::HungUp`] when the shim lives, and has cut this client off.
@@ -49,7 +48,7 @@ impl Runtime {
     }
 }
 
-/// Whether a shim minds another life: whoever healed the last one has started it.
+/// Whether the shim supervises a later run, started by the process that repaired the previous one.
 fn is_another(now: ProcessId, before: Option<ProcessId>) -> bool {
     before.is_some_and(|before| before != now)
 }

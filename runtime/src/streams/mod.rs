@@ -1,4 +1,4 @@
-//! What flows in and out of containers that run, or will: attach, exec, statistics.
+//! Streams to and from containers that are running or about to: attach, exec and statistics.
 //!
 //! Each is a value that its holder drives and may drop at any time. Nothing here touches the standard streams, the
 //! terminal or the signals of the calling process.

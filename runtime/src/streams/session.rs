@@ -1,8 +1,8 @@
-//! The streams of a program in a container, as a value: a socket, and who is at its other end.
+//! `Session`: a connection to the standard streams of a process in a container, made of a socket and its peer.
 //!
-//! Made by [`Runtime::exec`], [`Runtime::attach`] and [`Runtime::start_attached`]; driven by whoever holds it, with
-//! [`Input`](super::codec::Input) and [`OutputDecoder`](super::codec::OutputDecoder) for the bytes. At the other end is
-//! the container's shim, or the process behind `exec`.
+//! Created by [`Runtime::exec`], [`Runtime::attach`] and [`Runtime::start_attached`]; driven by its holder, with
+//! [`Input`](super::codec::Input) and [`OutputDecoder`](super::codec::OutputDecoder) for the bytes. The peer is the
+//! container's shim or the `exec` helper.
 //!
 //! The program may also be on another machine, to which the socket's bytes are carried: [`Session::elsewhere`].
 //!
@@ -42,7 +42,7 @@ enum Kind {
     Elsewhere(Arc<dyn FarEnd>),
 }
 
-/// What a session on another machine has beside its socket.
+/// The control operations of a session with a process on another host.
 pub trait FarEnd: std::fmt::Debug + Send + Sync {
     /// As [`Peer::signal`]. May block.
     ///
@@ -73,7 +73,7 @@ impl Session {
         Self::new(socket, Kind::Exec { id, program })
     }
 
-    /// To a program on another machine: what is said over `socket` is what a session on that machine says.
+    /// A session with a process on another host: `socket` carries the same frames as a session on that host.
     ///
     /// # Errors
     /// The socket cannot be made non-blocking.
@@ -157,8 +157,8 @@ impl Peer {
         }
     }
 
-    /// The exit code of a program whose session ended without a word of its end. Shut the socket down first: a program on
-    /// another machine is waited for until then. Blocks, up to a minute, while the container is healed.
+    /// The exit code of a program whose session closed without reporting one. Shut the socket down first: a program on
+    /// another host is waited for until then. Blocks for up to a minute while the container is repaired.
     ///
     /// # Errors
     /// [`Error::HungUp`]: it runs on, this client was too slow; [`Error::ExecLost`].

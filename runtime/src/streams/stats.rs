@@ -1,4 +1,4 @@
-//! `stats` and `top`: what a container uses, and its processes.
+//! `stats` and `top`: a container's resource usage and its processes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,9 +14,9 @@ use crate::records::config::ContainerRecord;
 use crate::records::transitions::Verb;
 use crate::runtime::Runtime;
 
-/// Where bytes that came in stand among an interface's counters.
+/// Index of the received bytes among an interface's counters.
 const RECEIVED: usize = 0;
-/// Where those stand that went out.
+/// Index of the sent bytes.
 const SENT: usize = 8;
 
 /// What a container uses, at one moment.
@@ -127,7 +127,7 @@ impl Runtime {
         })
     }
 
-    /// What a container uses now, for who asks for many of them again and again; `None` when it does not run.
+    /// A container's current usage, for callers that poll many containers; `None` if it is not running.
     ///
     /// # Errors
     /// [`crate::Error::NoSuchContainer`], or no cgroups.

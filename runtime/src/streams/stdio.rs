@@ -1,7 +1,7 @@
-//! Our ends of the standard streams of a program in a container: pipes, or the master of its terminal.
+//! The host side of a container process's standard streams: pipes, or the master of its terminal.
 //!
-//! Held by the shim for the container's program, and by the process behind `exec` for the one it runs. Nothing here
-//! blocks; input that waits for the program is bounded by whoever asks [`StreamEnds::input_is_full`] before taking more.
+//! Held by the shim for the container's main process, and by the `exec` helper for the one it runs. Nothing here
+//! blocks; the caller bounds pending input by checking [`StreamEnds::input_is_full`] before reading more.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -25,7 +25,8 @@ pub(crate) struct StreamEnds {
     stdin_ends: bool,
     outputs: [Option<File>; 2],
     terminal: bool,
-    /// The terminal as its programs have it: while nobody else does, as between two services of an init, it has no end.
+    /// A slave descriptor, kept open so that the terminal does not hang up while no program has it open, as between two
+    /// services of an init.
     _kept: Option<OwnedFd>,
 }
 
@@ -95,7 +96,7 @@ impl StreamEnds {
         None
     }
 
-    /// Nobody reads the output any more. A terminal stays: it has more than output.
+    /// Closes the output pipes. A terminal stays open, since it also carries input.
     pub(crate) fn close_outputs(&mut self) {
         if !self.terminal {
             self.outputs = [None, None];
@@ -118,7 +119,8 @@ impl StreamEnds {
         }
     }
 
-    /// Whoever was at the other end is gone for good: a terminal's programs get SIGHUP, others find their streams closed.
+    /// Closes all streams after the client has gone: programs on a terminal get SIGHUP, others find their streams
+    /// closed.
     pub(crate) fn hang_up(&mut self) {
         *self = Self { terminal: self.terminal, ..Self::default() };
     }

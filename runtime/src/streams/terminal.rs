@@ -1,4 +1,4 @@
-//! The size of a program's terminal, by its master.
+//! Resizes a pseudo-terminal through its master.
 
 use std::io;
 use std::os::fd::BorrowedFd;

@@ -1,4 +1,4 @@
-//! How long a container takes, for comparison with another runtime on the same machine.
+//! Benchmark of a container's lifecycle, for comparison with another runtime on the same host.
 //!
 //! Not a test: `kernel __bench LAYER NUMBER [volatile]` prints the median and the minimum, in
 //! microseconds, of create + start + end + delete of /bin/true, after the first.

@@ -1,4 +1,4 @@
-//! What a container may not do, seen from inside: for its first process and for executed ones.
+//! Tests of container confinement, checked from inside, for the first process and for exec processes.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Killed shims, containers that are gone, and whatever is left behind.
+//! Fault tests: killed shims, vanished containers and their leftovers.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! A place for containers, and what the tests need to look at them.
+//! Test fixture: a directory for containers, and helpers to inspect them.
 
 use std::cell::Cell;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Real containers, from inside and from outside.
+//! Integration tests of the kernel module with real containers, checked from inside and from outside.
 //!
 //! This program is its own shim: the library executes it again, so it cannot run under the
 //! standard harness. Its own prints the same lines, and takes a name filter.

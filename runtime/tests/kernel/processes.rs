@@ -1,4 +1,4 @@
-//! Programs, users, terminals, exit codes, and what is said when it goes wrong.
+//! Tests of container processes: programs, users, terminals, exit codes and error messages.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Limits as the kernel keeps them, counters, pausing.
+//! Tests of cgroup limits, counters and pausing.
 
 use std::fs;
 

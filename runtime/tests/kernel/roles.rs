@@ -1,4 +1,5 @@
-//! What this program is when it was started by a test: shim, exec, or a program in a container.
+//! Entry points of this test binary when a test re-executes it: as shim, as exec helper, or as a program in a
+//! container.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

@@ -1,4 +1,4 @@
-//! What every command does when nothing goes wrong, and what it refuses.
+//! Tests of each command's normal behavior and of the input it rejects.
 
 use std::io::{PipeReader, Write};
 use std::os::fd::AsFd;

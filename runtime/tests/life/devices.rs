@@ -1,4 +1,4 @@
-//! Devices of the Container Device Interface, made up from those that every machine has.
+//! Tests of Container Device Interface (CDI) devices, built from device nodes that every host has.
 
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use skep_runtime::LogStream;
@@ -118,5 +118,5 @@ fn a_directory_stands_for_the_devices_in_it(node: &Node) {
     assert_eq!(node.runtime.wait(&id).unwrap(), 0, "{}", node.log(&id, LogStream::Stderr));
     assert_eq!(node.log(&id, LogStream::Stdout), "deep/zero\nnull\n1\n");
     let id = node.create(&with(&directory.join("deep/none")));
-    assert!(node.runtime.start(&id).unwrap_err().to_string().contains("no device node is in"));
+    assert!(node.runtime.start(&id).unwrap_err().to_string().contains("no device nodes found in"));
 }

@@ -1,4 +1,4 @@
-//! A client as simple as can be: a session's streams on those of this process.
+//! A minimal test client that connects a session to this process's standard streams.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;

@@ -1,4 +1,4 @@
-//! kill -9 at the worst moments; the next command puts everything right.
+//! Crash recovery tests: kill -9 at the worst moments, after which the next command repairs everything.
 
 use std::fs;
 use std::io::{Read, Write};

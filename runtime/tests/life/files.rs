@@ -1,4 +1,4 @@
-//! What containers find among their files, beside the image's.
+//! Tests of the files that containers get in addition to the image's.
 
 use std::fs;
 use std::io::Write;

@@ -1,5 +1,5 @@
-//! Containers for real: made from a busybox image that is put together here, run by the shim that
-//! this very program becomes when it executes itself.
+//! Lifecycle integration tests with real containers. They use a busybox image built here, and this binary re-executes
+//! itself as their shim.
 //!
 //! No harness: shims, and the processes behind `exec`, must be able to start from `main` with one
 //! thread. Works in a network namespace of its own, below a temporary directory.

@@ -1,4 +1,4 @@
-//! Health checks: what they find out, and what they cost and hold up.
+//! Tests of health checks: their results, their cost and what they block.
 
 use std::fs;
 

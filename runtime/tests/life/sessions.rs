@@ -1,4 +1,4 @@
-//! Sessions, held and dropped by a process that has more to do: from any of its threads, without a terminal of its own.
+//! Tests of attach and exec sessions, held and dropped by a multi-threaded process that has no terminal.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
-//! What other releases have written, or say to this one.
+//! Compatibility test support for the files and messages that other releases write.
 //!
-//! Used by tests, of `runtime` too, with texts that lie below `tests/formats` and are only added to: whoever calls a part
-//! otherwise from now on has to read what it was called as well.
+//! Used by tests, also of `runtime`, with the append-only samples in `tests/formats`: code that renames a field must
+//! still read the old name.
 
 #![allow(clippy::unwrap_used)]
 

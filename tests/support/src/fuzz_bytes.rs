@@ -1,7 +1,7 @@
-//! Octets as nobody should send them: sound messages, spoiled in some places.
+//! Fuzzing support: valid messages with some bytes corrupted.
 //!
-//! Used by the tests of what reads others' messages. `make fuzz` shows them many more. What has failed once is kept in
-//! `proptest-regressions`, and tried first from then on.
+//! Used by the tests of parsers of untrusted messages. `make fuzz` runs many more cases. Failing cases are saved in
+//! `proptest-regressions` and tried first from then on.
 
 #![allow(clippy::panic)]
 

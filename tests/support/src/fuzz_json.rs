@@ -1,4 +1,4 @@
-//! JSON as nobody should send it: sound values, spoiled in some places.
+//! Generators of malformed JSON for fuzz tests: valid values, corrupted in some places.
 //!
 //! `make fuzz` runs many more cases. A failing one is saved in `proptest-regressions`, and tried first from then on.
 

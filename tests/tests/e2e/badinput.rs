@@ -245,7 +245,7 @@ fn without_root() {
     };
     let (swarm, closed) = (ask(&["swarm", "init"]), ask(&["run", "--rm", "busybox", "true"]));
     fs::remove_file(&copy).unwrap();
-    swarm.unwrap().fails_saying(1, &["a swarm takes root"]);
+    swarm.unwrap().fails_saying(1, &["swarm commands require root"]);
     closed.unwrap().fails_saying(125, &["belongs to another user: choose a --root of your own"]);
 }
 

@@ -66,7 +66,7 @@ fn a_vlan_is_there_for_the_networks_that_are_on_it() {
     };
     let has_vlan = |node: &Node| leaks::links(node).contains("eth0.50");
     one.skep(&["network", "create", "-d", "macvlan", "-o", "parent=eth7.50", "lan"])
-        .fails_saying(1, &["eth7.50 is no link of this machine"]);
+        .fails_saying(1, &["eth7.50 is not an interface of this host"]);
     create(one, "lan", 1, "64").ok();
     create(two, "lan", 1, "128").ok();
     create(one, "other", 2, "64").ok();
@@ -189,7 +189,7 @@ fn containers_are_on_the_nodes_own_network() {
     let one = lab.node(1);
     one.skep(&["network", "create", "-d", "macvlan", "lan"]).fails_saying(1, &["network lan", "--opt parent=LINK"]);
     let words = ["network", "create", "-d", "macvlan", "-o", "parent=eth7", "lan"];
-    one.skep(&words).fails_saying(1, &["eth7 is no link of this machine"]);
+    one.skep(&words).fails_saying(1, &["eth7 is not an interface of this host"]);
     share_the_nodes_network(&lab, "macvlan");
     // Not every kernel has the other kind.
     let made = one.namespace.tool(&["ip", "link", "add", "probe", "link", "eth0", "type", "ipvlan"]);

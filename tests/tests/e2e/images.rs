@@ -407,7 +407,7 @@ fn an_image_is_pulled_only_as_the_policy_allows() {
     pull().ok();
     // The signature has a tag of its own.
     let all = node.skep(&["pull", "-a", "strict/app"]).ok();
-    assert!(all.contains(".sig: Pulling from strict/app\nSkipped: it is no image"), "{all}");
+    assert!(all.contains(".sig: Pulling from strict/app\nSkipped: not an image"), "{all}");
     assert!(all.contains("Status: Image is up to date for strict/app"), "{all}");
     demand(other.requirement());
     pull().fails_saying(1, &["it is signed with another key"]);

@@ -130,7 +130,7 @@ fn a_join_token_has_limits_and_a_list() {
     let join =
         |node: &Node, token: &str| node.skep(&["swarm", "join", "--token", token, &format!("{}:2377", one.address)]);
     assert_eq!(join(lab.node(2), token).ok(), "This node joined a swarm as a worker.");
-    join(lab.node(3), token).fails_saying(1, &["the join token has been used as often as it may be"]);
+    join(lab.node(3), token).fails_saying(1, &["the join token has reached its use limit"]);
 
     let other = one.skep(&["swarm", "join-token", "-q", "--uses=5", "manager"]).ok();
     let format = ["swarm", "join-token", "ls", "--format", "{{.ID}} {{.Role}} {{.UsesLeft}} {{.Expires}}"];

@@ -81,7 +81,7 @@ fn only_a_docker_on_this_machine_is_asked() {
     refused(&["--from", "tcp://192.0.2.1:2376"]).fails_saying(1, &["run skep there"]);
     refused(&["--from", "unix:///nowhere"])
         .fails_saying(1, &["Cannot connect to the Docker daemon at unix:///nowhere"]);
-    refused(&["--only", "plugins"]).fails_saying(1, &["it is images, volumes, networks, containers or swarm"]);
+    refused(&["--only", "plugins"]).fails_saying(1, &["use images, volumes, networks, containers or swarm"]);
     refused(&["--format", "json"]).fails_saying(1, &["add --dry-run"]);
 }
 

@@ -593,9 +593,9 @@ fn encrypted_networks_carry_nothing_in_plain_text() {
         assert!(std::env::var_os(PREPARED).is_none(), "the virtual machine's kernel does IPsec");
         wait_until(Duration::from_secs(30), "the tasks to say why they are not there", || {
             let said = one.skep(&["service", "ps", "--no-trunc", "node1", "node2"]).stdout;
-            (said.matches("kernel does no IPsec").count() >= 2).then_some(()).ok_or(said)
+            (said.matches("kernel lacks IPsec support").count() >= 2).then_some(()).ok_or(said)
         });
-        two.skep(&["run", "--network", "secret", "busybox", "true"]).fails_saying(125, &["kernel does no IPsec"]);
+        two.skep(&["run", "--network", "secret", "busybox", "true"]).fails_saying(125, &["kernel lacks IPsec support"]);
         return;
     }
     ["node1", "node2"].iter().for_each(|node| drop(wait_running(one, node, 1)));

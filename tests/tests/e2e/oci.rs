@@ -440,7 +440,7 @@ fn system_calls_are_left_to_the_agent_that_a_bundle_names() {
         });
     });
     bench.place("one");
-    bench.oci(&["create", "one"]).fails_saying(1, &["leave system calls to the agent at"]);
+    bench.oci(&["create", "one"]).fails_saying(1, &["send the seccomp notification descriptor to the agent at"]);
     let listener = UnixListener::bind(bench.path("agent")).unwrap();
     let output = bench.create("one");
     let (told, asked_at) = received(&listener);
@@ -465,7 +465,9 @@ fn system_calls_are_left_to_the_agent_that_a_bundle_names() {
     let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     record["specification"]["linux"]["seccomp"]["syscalls"][0]["names"] = json!(["close"]);
     fs::write(path, record.to_string()).unwrap();
-    bench.oci(&["exec", "one", "busybox", "true"]).fails_saying(255, &["leave system calls to the agent at"]);
+    bench
+        .oci(&["exec", "one", "busybox", "true"])
+        .fails_saying(255, &["send the seccomp notification descriptor to the agent at"]);
 }
 
 /// The host's links are those of a namespace that the bundle's caller is in alone.

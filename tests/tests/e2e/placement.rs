@@ -128,7 +128,7 @@ fn a_busy_service_gets_more_tasks() {
     let listed = one.skep(&["service", "ls", "--format", "{{.Replicas}}"]).ok();
     assert_eq!(listed, "2/2 (autoscale 1-2)");
     let refused = one.skep(&["service", "update", "--autoscale-min", "5", "busy"]);
-    assert!(refused.code != 0 && refused.stderr.contains("from 5 to 2 tasks is no range"), "{refused}");
+    assert!(refused.code != 0 && refused.stderr.contains("invalid range of 5 to 2 tasks"), "{refused}");
     let format = "{{with .AutoscaleStatus}}{{.Replicas}} since {{.ChangedAt}}{{end}}";
     let followed = || one.skep(&["service", "inspect", "--format", format, "busy"]).ok();
     let before = followed();

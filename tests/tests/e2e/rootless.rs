@@ -234,9 +234,10 @@ fn a_user_is_told_what_is_missing() {
         }
         program::run(&mut me.command(&tools.display().to_string(), arguments)).unwrap()
     };
-    me.skep(&["swarm", "init"]).fails_saying(1, &["a swarm takes root"]);
+    me.skep(&["swarm", "init"]).fails_saying(1, &["swarm commands require root"]);
     me.skep(&["run", "--rm", "-p", "80:80", "busybox", "true"]).fails_saying(125, &["port 80", "1024"]);
-    me.skep(&["network", "create", "-d", "macvlan", "-o", "parent=eth0", "lan"]).fails_saying(1, &["no link of this"]);
+    me.skep(&["network", "create", "-d", "macvlan", "-o", "parent=eth0", "lan"])
+        .fails_saying(1, &["cannot use the host's interfaces"]);
 
     let finished = without(&["newuidmap", "newgidmap"], &["run", "--rm", "busybox", "true"]);
     finished.fails_saying(125, &["pasta", "slirp4netns", "--network host"]);

@@ -272,7 +272,7 @@ fn nobody_waits_for_a_place_that_gets_no_other_task() {
     one.skep(&["node", "update", "--availability", "drain", "node2"]).ok();
     wait_running(one, "once", 0);
     touch("done").ok();
-    touch("once").fails_saying(1, &["wants no other"]);
+    touch("once").fails_saying(1, &["does not restart it"]);
 }
 
 #[test]

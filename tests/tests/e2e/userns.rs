@@ -106,7 +106,7 @@ fn what_is_the_hosts_stays_the_hosts() {
     }
     let emulator = Command::new(env!("CARGO_BIN_EXE_skep-old-kernel"));
     let mut old = one.command_by(emulator, &["run", "--rm", "--userns", "auto", "busybox", "true"]);
-    program::run(&mut old).unwrap().fails_saying(125, &["takes Linux 5.19", "--userns host"]);
+    program::run(&mut old).unwrap().fails_saying(125, &["needs Linux 5.19", "--userns host"]);
 }
 
 #[test]

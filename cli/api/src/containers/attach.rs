@@ -1,4 +1,4 @@
-//! `/containers/ID/attach`: a container's own program, whether it runs already or is about to be started.
+//! `/containers/ID/attach`: attaches to a container's main process, whether it is running or about to be started.
 
 use std::{future, io, mem};
 
@@ -63,7 +63,7 @@ pub(super) async fn attach_websocket(
     Query(asked): Query<Asked>,
     upgrade: WebSocketUpgrade,
 ) -> Result<Response> {
-    // Before, there was no choice.
+    // Before API 1.42, a client could not select streams.
     let all = Flag(version < Version(42));
     let or_all = |flag: Flag| Flag(flag.0 || all.0);
     let asked =
@@ -83,7 +83,7 @@ async fn talk(socket: WebSocket, attached: Attached, version: Version) {
         })
     });
     let typed = Box::new(StreamReader::new(Box::pin(typed)));
-    // Who closes a websocket has left.
+    // Closing the websocket detaches the client.
     let mut pieces = attached.pieces(typed, Silence::Leaves, Framing::Raw);
     let mut rest = Vec::new();
     loop {
@@ -100,7 +100,8 @@ async fn talk(socket: WebSocket, attached: Attached, version: Version) {
     sink.close().await.ok();
 }
 
-/// What a program says, as its client's version has it: before 1.28 it was text. There `rest` keeps a letter that is cut in two.
+/// Wraps output in a websocket message: binary, or text before API 1.28. For text, `rest` buffers a UTF-8 character
+/// split across chunks.
 fn message(piece: Bytes, rest: &mut Vec<u8>, version: Version) -> Message {
     if version >= Version(28) {
         return Message::Binary(piece);
@@ -113,13 +114,13 @@ fn message(piece: Bytes, rest: &mut Vec<u8>, version: Version) -> Message {
     Message::Text(String::from_utf8_lossy(&text).into_owned().into())
 }
 
-/// What was asked for, before anybody is connected to it.
+/// An attach request that is set up but not yet connected to the client.
 struct Attached {
     has_terminal: bool,
     silence: Silence,
-    /// What the program has said until now.
+    /// Logged output so far.
     said: logs::Entries,
-    /// What it says from now on.
+    /// Live output from now on.
     ahead: Option<Attachment>,
     keys: Option<Vec<u8>>,
 }
@@ -127,7 +128,7 @@ struct Attached {
 impl Attached {
     async fn new(node: &Node, id: &str, asked: &Asked) -> Result<Self> {
         let keys = keys(&asked.detach_keys)?;
-        // Who only reads what was said has no part in the program's input.
+        // A client that only reads the logs is not attached to stdin.
         let stdin = asked.stdin.0 && asked.stream.0;
         let wanted = Attach { stdin, stdout: asked.stdout.0, stderr: asked.stderr.0 };
         let ahead = node.engine.attach_ahead(id, wanted).await?;
@@ -160,7 +161,8 @@ impl Attached {
     }
 }
 
-/// What the program says, from its first byte on where it has to be started, until it ends or the client leaves.
+/// Streams the process's output until it exits or the client detaches. If the container has yet to start, the stream
+/// begins with its first byte.
 fn talked(ahead: Attachment, typist: Typist, framing: Framing) -> impl Stream<Item = io::Result<Bytes>> + Send {
     let begun = async move {
         let session = match ahead.session().await {

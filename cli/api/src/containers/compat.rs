@@ -1,4 +1,4 @@
-//! What a request for a container means in the version that its client speaks.
+//! API version compatibility for container create and update requests.
 
 use skep_engine::containers::CreateContainer;
 use skep_engine::docker::create::{HostConfig, Resources};
@@ -6,14 +6,15 @@ use skep_engine::docker::create::{HostConfig, Resources};
 use crate::failure::{Failure, Result};
 use crate::version::Version;
 
-/// In docker's words.
+/// Docker's wording.
 const NO_KERNEL_MEMORY: &str = "Your kernel does not support kernel memory limit capabilities or the cgroup is not \
                                 mounted. Limitation discarded.";
 
-/// Puts into words of today what a client means by its own, and what it does not say. Returns what it should know.
+/// Converts a create request to the current API version, filling in the defaults of the client's version. Returns
+/// warnings for the client.
 ///
 /// # Errors
-/// It asks for what its version does not have any more.
+/// The request uses a field that its API version no longer supports.
 pub(super) fn read(request: &mut CreateContainer, version: Version) -> Result<Vec<String>> {
     request.binds_writable_below = version < Version(44);
     let host = request.body.host_config.get_or_insert_default();
@@ -43,7 +44,7 @@ pub(super) fn read(request: &mut CreateContainer, version: Version) -> Result<Ve
     Ok(warnings)
 }
 
-/// Forgets what was no part of a change, which clients sent all the same: nought, or a list with nothing in it.
+/// Clears fields that could not be updated in this API version, but that clients sent anyway as zero or an empty list.
 pub(super) fn read_update(resources: &mut Resources, version: Version) {
     if version < Version(40) {
         resources.pids_limit = None;
@@ -57,7 +58,7 @@ pub(super) fn read_update(resources: &mut Resources, version: Version) {
     }
 }
 
-/// Options of a mount that are another kind's were let pass.
+/// Older API versions ignored mount options that belong to another mount type.
 fn forget_strange_options(host: &mut HostConfig) {
     for mount in host.mounts.iter_mut().flatten() {
         let is = |kind: &str| mount.kind.eq_ignore_ascii_case(kind);

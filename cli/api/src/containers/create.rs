@@ -1,4 +1,4 @@
-//! Containers made, changed and removed.
+//! Handlers that create, update, rename, remove and prune containers.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -117,7 +117,7 @@ pub(super) async fn remove_link(
 /// `POST /containers/prune`
 pub(super) async fn prune(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<Value>> {
     let pruned = aside(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
-    // As Go writes a list that was never begun.
+    // Go encodes a nil slice as `null`.
     let deleted = (!pruned.containers_deleted.is_empty()).then_some(pruned.containers_deleted);
     Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
 }

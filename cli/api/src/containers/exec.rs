@@ -1,4 +1,4 @@
-//! `/containers/ID/exec`, and `/exec`: a program in a container, in docker's steps.
+//! Handlers for `/containers/ID/exec` and `/exec`: create, start, resize and inspect an exec instance.
 
 use std::sync::Arc;
 use std::{future, io};
@@ -44,7 +44,8 @@ pub(super) async fn create(
     Ok((StatusCode::CREATED, Json(json!({ "Id": execs.add(container, asked, options)? }))))
 }
 
-/// `POST /exec/ID/start`: a client is connected first, and then told if the program cannot be run, or was started before.
+/// `POST /exec/ID/start`: hijacks the connection first, then reports over it if the process cannot run or was already
+/// started.
 pub(super) async fn start(
     State(node): State<Node>,
     Extension(execs): Extension<Execs>,
@@ -56,7 +57,7 @@ pub(super) async fn start(
     let exec = execs.find(&id)?;
     let (engine, container) = (node.engine.clone(), exec.container.clone());
     aside(move || engine.require_exec(&container)).await?;
-    // Here, where it is known who is there.
+    // Taken here, where the calling client is known.
     let at_work = AtWork::program();
     let size = how.console_size.filter(|_| how.tty).map(|[rows, columns]| (rows, columns));
     if how.detach {
@@ -73,7 +74,7 @@ pub(super) async fn start(
     Ok(hijack.connect(framing.content_type(version), connected))
 }
 
-/// What a program says until it ends, or its client leaves it; or why it does not run.
+/// Streams the process's output until it exits or the client detaches, or the error if it did not start.
 fn talked(
     begun: Result<Begun>,
     asked: &ExecRequest,
@@ -81,7 +82,7 @@ fn talked(
     framing: Framing,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
     let (stdout, stderr) = (asked.attach_stdout, asked.attach_stderr);
-    // They were looked at when the program was asked for.
+    // The keys were validated when the exec instance was created.
     let keys = keys(&asked.detach_keys).unwrap_or_default();
     let keys = asked.tty.then(|| DetachKeys::new(keys.as_deref()));
     let typist = Typist { typed, keys, silence: Silence::of(asked.attach_stdin, !asked.tty) };

@@ -1,7 +1,7 @@
-//! Programs that clients have run in containers: each is asked for, started, and asked about until long after its end.
+//! The in-memory registry of exec instances, which can be created, started, and inspected until long after they exit.
 //!
-//! A program belongs to this server, not to the client that has started it: that one may leave, and whoever asks later is
-//! told how it has ended. Programs go on without the server, which then knows nothing of them any more.
+//! An exec instance belongs to this server, not to the client that started it: that client may disconnect, and any
+//! client can read the exit code later. The processes outlive the server, but their records do not.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -24,12 +24,12 @@ use crate::transfer::AtWork;
 
 /// Programs that are known at once; then the oldest one that does not run is forgotten.
 const KNOWN_MAX: usize = 1024;
-/// How long the server stays for those who ask how the last one has ended, though nobody else is there.
+/// How long an otherwise idle server stays up after the last exec exits, so that clients can read the exit code.
 const ASKED_ABOUT: Duration = Duration::from_secs(180);
-/// Pieces of output that wait for a client.
+/// Number of output chunks queued for a client.
 const WAITING: usize = 4;
 
-/// All that are known, oldest first.
+/// All exec instances, oldest first.
 #[derive(Clone, Default)]
 pub(super) struct Execs(Arc<Shared>);
 
@@ -37,11 +37,11 @@ pub(super) struct Execs(Arc<Shared>);
 struct Shared {
     known: Mutex<VecDeque<Arc<Exec>>>,
     minders: TaskTracker,
-    /// What has the server stay after the last end.
+    /// The task that keeps the server up after the most recent exit.
     lingering: Mutex<Option<AbortHandle>>,
 }
 
-/// One program.
+/// One exec instance.
 pub(super) struct Exec {
     id: String,
     pub(super) asked: ExecRequest,
@@ -53,7 +53,7 @@ pub(super) struct Exec {
 #[derive(Default)]
 struct State {
     stage: Stage,
-    /// What its terminal is to have as soon as there is one.
+    /// The terminal size to apply as soon as the terminal exists.
     size: Option<(u16, u16)>,
 }
 
@@ -69,27 +69,31 @@ enum Stage {
     Ended(i32),
 }
 
-/// A program on its way, for the client that has started it.
+/// The starting client's handle on an exec process.
 pub(super) struct Begun {
     /// Its input, once it runs; or why it does not.
     pub(super) input: oneshot::Receiver<Result<SessionInput, Error>>,
-    /// What it says. Who drops it has left.
+    /// Its output. Dropping the receiver detaches the client.
     pub(super) outputs: mpsc::Receiver<Output>,
 }
 
 impl Execs {
-    /// Takes note of a program that is to be run.
+    /// Registers an exec instance and returns its ID.
     ///
     /// # Errors
-    /// Too many run.
+    /// Too many exec processes are running.
     pub(super) fn add(&self, container: String, asked: ExecRequest, options: ExecOptions) -> Result<String> {
         let id = random_id();
         let options = ExecOptions { id: Some(id.clone()), ..options };
         let mut known = lock(&self.0.known);
         if known.len() >= KNOWN_MAX {
             let oldest = known.iter().position(|exec| !exec.is_running());
-            let busy =
-                || Failure::new(StatusCode::SERVICE_UNAVAILABLE, "too many programs run in containers: end some");
+            let busy = || {
+                Failure::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "too many exec processes are running; stop some and try again",
+                )
+            };
             known.remove(oldest.ok_or_else(busy)?);
         }
         known.push_back(Arc::new(Exec { id: id.clone(), asked, container, options, state: Mutex::default() }));
@@ -105,7 +109,7 @@ impl Execs {
         found.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}")))
     }
 
-    /// Those of a container that have not ended.
+    /// The IDs of a container's exec instances that have not exited.
     pub(super) fn of_container(&self, id: &str) -> Option<Vec<String>> {
         let known = lock(&self.0.known);
         let own = known.iter().filter(|exec| exec.container == id && exec.exit_code().is_none());
@@ -113,7 +117,7 @@ impl Execs {
         (!ids.is_empty()).then_some(ids)
     }
 
-    /// Starts a program, and minds it until its end: the server stays for it.
+    /// Starts an exec process and supervises it until it exits. The server stays up meanwhile.
     ///
     /// # Errors
     /// It was started before.
@@ -135,7 +139,7 @@ impl Execs {
         Ok(Begun { input, outputs })
     }
 
-    /// Counts a program for a while after its end, and then no longer those before it.
+    /// Keeps the server up for a while after an exec exits, replacing the timer of the previous one.
     fn linger(&self, at_work: AtWork) {
         let lingering = self.0.minders.spawn(async move {
             sleep(ASKED_ABOUT).await;
@@ -149,7 +153,7 @@ impl Execs {
 }
 
 impl Exec {
-    /// What is to be run, for the one who starts it.
+    /// Marks the instance as starting and returns its options. Fails if it was already started.
     fn take(&self, size: Option<(u16, u16)>) -> Result<ExecOptions> {
         let mut state = lock(&self.state);
         let refused = |words| Err(Failure::new(StatusCode::CONFLICT, format!("exec command {} {words}", self.id)));
@@ -203,7 +207,7 @@ impl Exec {
         lock(&self.state).stage = Stage::Ended(exit_code);
     }
 
-    /// All there is to know.
+    /// The response to `GET /exec/ID/json`.
     pub(super) fn inspect(&self) -> ExecInspect {
         let mut words = self.options.args.iter().cloned();
         let pid = match lock(&self.state).stage {
@@ -232,7 +236,7 @@ impl Exec {
     }
 }
 
-/// Runs a program, shows its output to the client as long as there is one, and keeps how it ends.
+/// Runs an exec process, forwards its output while the client is connected, and records the exit code.
 async fn mind(
     engine: Engine,
     exec: Arc<Exec>,
@@ -251,14 +255,14 @@ async fn mind(
     exec.runs(&session).await;
     begun.send(Ok(session.input())).ok();
     let exit_code = hear(session, &shown).await;
-    // First: who sees the end of the output asks how it ended.
+    // Record the exit code before closing the output: a client inspects the exec as soon as the output ends.
     exec.ended(exit_code);
 }
 
-/// Passes on what a program says until it ends; returns how. When the client leaves, the program's input ends.
+/// Forwards output until the process exits, and returns the exit code. Closes its stdin when the client disconnects.
 async fn hear(mut session: AsyncSession, shown: &mpsc::Sender<Output>) -> i32 {
     let input = session.input();
-    // Beside the reading: a program may take no input before somebody takes its output.
+    // Concurrent with the reading: a process may not accept input until its output is drained.
     let mut left = pin!(async {
         shown.closed().await;
         input.send(Input::EndOfStdin).await.ok();
@@ -275,7 +279,7 @@ async fn hear(mut session: AsyncSession, shown: &mpsc::Sender<Output>) -> i32 {
         };
         match output {
             Ok(Some(Output::Ended(exit_code))) => return exit_code,
-            // Where the client has left, it goes nowhere.
+            // If the client has disconnected, the output is discarded.
             Ok(Some(output)) => _ = shown.send(output).await,
             Ok(None) => return 0,
             Err(error) => return error.exit_code(),

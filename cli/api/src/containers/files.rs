@@ -1,4 +1,4 @@
-//! Files into and out of containers, and what has become of them there.
+//! Handlers for container files: copy in and out (`archive`), `export`, and filesystem `changes`.
 
 use std::mem;
 
@@ -17,10 +17,10 @@ use crate::failure::{Failure, Result};
 use crate::query::{Flag, Query};
 use crate::transfer::{aside, read, written};
 
-/// What is at the path.
+/// The response header that describes the file at the path.
 const PATH_STAT: &str = "x-docker-container-path-stat";
 
-/// A place in a container.
+/// Query parameters of the `archive` endpoints.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Place {
@@ -97,7 +97,7 @@ pub(super) async fn changes(State(node): State<Node>, Path(id): Path<String>) ->
             answer.write_all(mem::replace(&mut before, ",").as_bytes())?;
             Ok(serde_json::to_writer(&mut *answer, &change)?)
         })?;
-        // As Go writes a list that was never begun.
+        // Go encodes a nil slice as `null`.
         let end = if before == "[" { "null" } else { "]" };
         answer.write_all(end.as_bytes()).map_err(Error::Pipe)
     })

@@ -1,4 +1,4 @@
-//! What containers there are, and what is in them.
+//! Handlers that list and inspect containers and list their processes (`top`).
 
 use axum::extract::{Path, State};
 use axum::http::header;
@@ -22,7 +22,7 @@ use crate::response::{forget, forget_empty, value};
 use crate::transfer::aside;
 use crate::version::Version;
 
-/// What was told of the default bridge beside what there is of every network.
+/// Top-level `NetworkSettings` fields for the default bridge, removed in API 1.52.
 const OF_BRIDGE: [&str; 14] = [
     "Bridge",
     "HairpinMode",
@@ -40,7 +40,7 @@ const OF_BRIDGE: [&str; 14] = [
     "MacAddress",
 ];
 
-/// Of a container with few labels and ports, in a list.
+/// Estimated JSON size of a list entry for a container with few labels and ports.
 const SUMMARY_BYTES: usize = 1200;
 
 #[derive(Default, Deserialize)]
@@ -74,7 +74,7 @@ pub(super) async fn list(State(node): State<Node>, version: Version, Query(asked
             ..container
         });
         let listed: Vec<Summary> = listed.collect();
-        // Here, and into one piece of memory: it is long where there are many.
+        // Serialize on this thread and into one buffer: the response is large when there are many containers.
         let mut text = Vec::with_capacity(SUMMARY_BYTES * (listed.len() + 1));
         serde_json::to_writer(&mut text, &listed)
             .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
@@ -143,7 +143,7 @@ fn inspected_as(mut container: Container, manifest: Option<&Descriptor>, version
     told
 }
 
-/// What a container is called by itself was among the names that it was given in its networks.
+/// Before API 1.45, a container's short ID and hostname were listed among its network aliases.
 fn add_own_names(container: &mut Container) {
     let own = [short_id(&container.id), &container.config.hostname];
     for (name, network) in &mut container.network_settings.networks {

@@ -1,4 +1,4 @@
-//! A container's life: started, stopped, waited for, and what is done to it meanwhile.
+//! Container lifecycle handlers: start, stop, restart, kill, pause, unpause, resize and wait.
 
 use std::convert::Infallible;
 
@@ -36,7 +36,11 @@ pub(super) async fn start(
     Query(asked): Query<Beginning>,
 ) -> Result<StatusCode> {
     if !asked.checkpoint.is_empty() {
-        return Err(Error::new(ErrorKind::NotSupported, "checkpoint is not supported: skep makes none").into());
+        return Err(Error::new(
+            ErrorKind::NotSupported,
+            "checkpoint is not supported: skep does not create checkpoints",
+        )
+        .into());
     }
     aside(move || {
         if matches!(node.engine.container_status(&id)?, Status::Running | Status::Restarting) {
@@ -153,7 +157,8 @@ pub(super) struct Waiting {
     condition: String,
 }
 
-/// `POST /containers/ID/wait`: the head of the answer says that whoever starts the container now is seen.
+/// `POST /containers/ID/wait`: once the response headers are sent, the wait is registered and cannot miss a later
+/// start.
 pub(super) async fn wait(
     State(node): State<Node>,
     version: Version,

@@ -52,20 +52,20 @@ impl Asked {
             follow: self.follow.0,
             since: time(&self.since)?,
             until: time(&self.until)?.filter(|until| until.as_second() != skep_engine::docker::NEVER_SECONDS),
-            // What is no number of lines is all of them, as docker has it.
+            // As in Docker, a non-numeric value means all lines.
             tail: self.tail.parse().ok(),
             stdout: self.stdout.0,
             stderr: self.stderr.0,
         })
     }
 
-    /// The type in which each line is an object, if that is asked for.
+    /// The JSON stream format, if the client requested one object per line.
     fn records(&self, headers: &HeaderMap, version: Version) -> Result<Option<Records>> {
         match self.format.as_str() {
             _ if version < Version(54) => Ok(None),
             "" => Ok(Records::named(headers)),
             "json" => Ok(Some(Records::named(headers).unwrap_or(Records::DELIMITED))),
-            other => Err(Failure::bad_request(format!("unsupported log format {other:?}: there is \"json\""))),
+            other => Err(Failure::bad_request(format!("unsupported log format {other:?}: only \"json\" is supported"))),
         }
     }
 

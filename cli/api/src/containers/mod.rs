@@ -1,7 +1,7 @@
-//! `/containers`, and `/exec` for the programs that are run in them.
+//! Routes for `/containers` and `/exec`.
 //!
-//! A client of docker's attaches to a container, and waits for its end, before it starts it: `attach` and `wait` answer at
-//! once, and the container's next life finds who has come, whoever starts it.
+//! A Docker client calls `attach` and `wait` before it starts a container. Both respond at once and apply to the
+//! container's next run, regardless of which client starts it.
 
 mod attach;
 mod compat;
@@ -58,7 +58,7 @@ pub(crate) fn routes() -> Router<Node> {
         .layer(Extension(Execs::default()))
 }
 
-/// A number among the parameters; without a text there is none.
+/// Parses a numeric query parameter. An empty string is `None`.
 fn number<T: FromStr>(name: &str, text: &str) -> Result<Option<T>> {
     match text {
         "" => Ok(None),

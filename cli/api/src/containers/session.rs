@@ -1,4 +1,4 @@
-//! A client's end of a program's streams, however it is connected.
+//! The client side of an attach or exec session: stdin forwarding, detach keys and output framing, for any transport.
 
 use std::future::pending;
 use std::io;
@@ -17,23 +17,23 @@ use crate::hijack::Typed;
 /// Bytes of what a client types that are passed on at once.
 const PIECE: usize = 8 << 10;
 
-/// The keys that a client has named to leave a program with; without a name, the usual ones.
+/// Parses a client's detach keys. An empty string selects the default keys.
 ///
 /// # Errors
-/// They are none.
+/// The key sequence is invalid.
 pub(super) fn keys(names: &str) -> Result<Option<Vec<u8>>> {
     let refused = |_| Failure::bad_request(format!("Invalid detach keys ({names}) provided"));
     (!names.is_empty()).then(|| detach_keys(names)).transpose().map_err(refused)
 }
 
-/// What it means that a client has no more to say.
+/// What to do when the client's input reaches EOF.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Silence {
-    /// Nothing: it has never had anything to say.
+    /// Nothing: stdin is not attached.
     Nothing,
-    /// The program's input is at its end, too.
+    /// Close the process's stdin.
     EndsInput,
-    /// The client has left.
+    /// Detach the client.
     Leaves,
 }
 
@@ -47,22 +47,22 @@ impl Silence {
     }
 }
 
-/// A client that types.
+/// Forwards a client's input to a process.
 pub(super) struct Typist {
     pub(super) typed: Typed,
-    /// Only at a terminal there are keys to leave it with.
+    /// Detach keys apply only with a terminal.
     pub(super) keys: Option<DetachKeys>,
     pub(super) silence: Silence,
 }
 
 impl Typist {
-    /// Passes on what is typed, until the client leaves the program; whether it did so by its keys.
+    /// Forwards input until the client detaches. Returns whether it used the detach keys.
     pub(super) async fn type_into(mut self, input: &SessionInput) -> bool {
         let mut buffer = vec![0; PIECE];
         let is_cut_off = loop {
             let count = match self.typed.read(&mut buffer).await {
                 Ok(0) => break false,
-                // It is read to learn when the client is cut off.
+                // Keep reading, only to detect a disconnect.
                 Ok(_) if self.silence == Silence::Nothing => continue,
                 Ok(count) => count,
                 Err(_) => break true,
@@ -72,7 +72,7 @@ impl Typist {
                 None => (buffer[..count].to_vec(), false),
             };
             if input.send(Input::Stdin(&bytes)).await.is_err() {
-                // It has ended, and its last words are still to be shown.
+                // The process has exited, but its remaining output must still be sent.
                 return pending().await;
             }
             if leaves {
@@ -89,7 +89,7 @@ impl Typist {
     }
 }
 
-/// What a client is shown of a program; nothing of its end, which ends the connection.
+/// Frames process output for the client. The exit event yields nothing; it ends the connection.
 pub(super) fn shown(output: Result<Output, Error>, framing: Framing) -> Option<io::Result<Bytes>> {
     match output {
         Ok(Output::Stdout(bytes)) => Some(Ok(framing.frame(Channel::Stdout, &bytes))),
@@ -99,7 +99,7 @@ pub(super) fn shown(output: Result<Output, Error>, framing: Framing) -> Option<i
     }
 }
 
-/// Why a connection ends before its time.
+/// Converts an error into one that aborts the connection.
 pub(super) fn cut_off(error: &Error) -> io::Error {
     io::Error::other(chain_of(error))
 }

@@ -58,7 +58,7 @@ pub(super) async fn stats(
         true => Body::from_stream(told.map(move |stats| Ok::<_, Infallible>(line(stats, version)))),
         false => {
             let mut last = told.next().await.unwrap_or_default();
-            // Of one that does not run, another sample says no more.
+            // For a container that is not running, a second sample adds nothing.
             if moment(&last.read).is_some() {
                 last = told.next().await.unwrap_or(last);
             }

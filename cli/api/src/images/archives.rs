@@ -1,4 +1,4 @@
-//! Images in archives, and archives of files that become images.
+//! Handlers that save, load and import images as tar archives.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ pub(super) struct Loading {
     quiet: Option<Flag>,
 }
 
-/// `POST /images/load`: what goes wrong is told at the end, as by docker's daemon.
+/// `POST /images/load`: as in Docker, errors are reported at the end of the stream.
 pub(super) async fn load(
     State(node): State<Node>,
     Query(asked): Query<Loading>,
@@ -65,7 +65,7 @@ pub(super) async fn load(
     }
 }
 
-/// `POST /images/create?fromSrc=…`: of the request's body, or of what is at an address.
+/// `POST /images/create?fromSrc=…`: imports from the request body or a URL.
 pub(super) async fn import(node: Node, asked: &Creation, changes: Vec<String>, body: Body) -> Result<Response> {
     let request = ImportImage {
         reference: name_of(&asked.repo, &asked.tag)?,

@@ -1,4 +1,4 @@
-//! What registries are asked for, and told.
+//! Handlers that contact a registry: pull, push, search and distribution inspect.
 
 use axum::Json;
 use axum::extract::State;
@@ -18,13 +18,13 @@ use crate::failure::{Failure, Result};
 use crate::query::{self, Query};
 use crate::transfer::{self, aside};
 
-/// How registries are asked: as whoever the request says, and only that registry which an image is named after. What root
-/// has saved on this machine is not the client's.
+/// Registry options for a request: its own credentials, used only for the registry in the image's name. Credentials
+/// that root has saved on this host are not used for a client.
 pub(crate) async fn options(node: &Node, headers: &HeaderMap) -> Result<PullOptions> {
     let environment = node.environment.clone();
     let options = aside(move || PullOptions::for_environment(&environment).map_err(Error::from)).await?;
     let header = headers.get("x-registry-auth").and_then(|value| value.to_str().ok()).unwrap_or_default();
-    // Some clients write there what is no login, and docker's daemon takes it for none.
+    // Some clients send an invalid header; Docker treats that as no credentials.
     let registry_credentials = Credentials::from_registry_auth_header(header).unwrap_or_default();
     Ok(PullOptions { registry_credentials, credential_files: CredentialFiles::default(), ..options })
 }
@@ -58,7 +58,7 @@ pub(super) async fn pull(node: Node, asked: &Creation, headers: &HeaderMap) -> R
         teller.tell(Line::status(words::pulled(&name, up_to_date)));
         Ok::<(), Failure>(())
     });
-    // Why there is nothing to pull has a status of its own.
+    // An error before the pull starts is returned as an HTTP status.
     Ok(transfer::told(transfer::begun(lines).await?))
 }
 
@@ -80,8 +80,8 @@ pub(super) struct Pushing {
     platform: Option<String>,
 }
 
-/// `POST /images/NAME/push`: without a tag, all tags of the repository. What goes wrong is told at the end, as by docker's
-/// daemon.
+/// `POST /images/NAME/push`: without a tag, pushes all tags of the repository. As in Docker, errors are reported at the
+/// end of the stream.
 pub(super) async fn push(
     State(node): State<Node>,
     Name(name): Name,

@@ -1,4 +1,4 @@
-//! The images that are here.
+//! Handlers for local images: list, inspect, history, tag, remove, prune and commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,21 +21,21 @@ use crate::response::{forget_empty, value};
 use crate::transfer::aside;
 use crate::version::Version;
 
-/// How much of what builds have left is to stay.
+/// Query parameters that limit how much build cache is kept.
 const BUILD_LIMITS: [&str; 4] = ["keep-storage", "reserved-space", "max-used-space", "min-free-space"];
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub(super) struct Listing {
     filters: Option<String>,
-    /// A name, from clients of old.
+    /// An image name, sent by clients before API 1.41.
     filter: String,
     shared_size: Flag,
     manifests: Flag,
     identity: Flag,
 }
 
-/// `GET /images/json`. There are no images between others, so that `all` changes nothing.
+/// `GET /images/json`. There are no intermediate images, so `all` has no effect.
 pub(super) async fn list(
     State(node): State<Node>,
     version: Version,
@@ -150,8 +150,8 @@ fn shape(mut image: Image, version: Version) -> Value {
             flag.get_or_insert_default();
         }
     }
-    // Docker has none from 1.45 on. Compose 1 asks in the newest version, and cannot make a container anew without it: there it
-    // looks for the image's volumes.
+    // Docker omits this from API 1.45 on. Compose 1 uses the newest version and needs it to recreate a container: it
+    // reads the image's volumes from there.
     image.container_config = Some(image.config.clone());
     if version < Version(45) {
         image.container = Some(String::new());
@@ -176,7 +176,7 @@ pub(super) async fn attestations(version: Version) -> Failure {
     if version < Version(55) {
         return no_such_page().await;
     }
-    let words = "attestations are not supported: what is here of an image is what runs, and nothing that is said of it";
+    let words = "attestations are not supported: skep stores only the runnable image, not its attestations";
     Error::new(ErrorKind::NotSupported, words).into()
 }
 
@@ -204,7 +204,7 @@ pub(super) async fn tag(
     Query(asked): Query<Tagging>,
 ) -> Result<StatusCode> {
     let target = name_of(&asked.repo, &asked.tag)?;
-    let target = target.ok_or_else(|| Failure::bad_request("repo has to say the new name of the image"))?;
+    let target = target.ok_or_else(|| Failure::bad_request("repo is required: it is the new name of the image"))?;
     if target.familiar_name() == "sha256" {
         let words = "refusing to create an ambiguous tag using digest algorithm as name";
         return Err(Failure::bad_request(words));
@@ -219,7 +219,7 @@ pub(super) struct Removal {
     force: Flag,
 }
 
-/// `DELETE /images/NAME`. There are no images between others, so that `noprune` changes nothing.
+/// `DELETE /images/NAME`. There are no intermediate images, so `noprune` has no effect.
 pub(super) async fn remove(
     State(node): State<Node>,
     Name(name): Name,
@@ -237,7 +237,7 @@ pub(super) async fn prune(State(node): State<Node>, Filtered(filters): Filtered)
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
 }
 
-/// `POST /build/prune`. It goes as a whole, with `all` and without.
+/// `POST /build/prune`. Removes the whole build cache, with or without `all`.
 pub(super) async fn prune_builds(
     State(node): State<Node>,
     Filtered(filters): Filtered,
@@ -245,7 +245,7 @@ pub(super) async fn prune_builds(
 ) -> Result<Json<Value>> {
     let is_set = |limit: &str| all.of(limit).iter().any(|bytes| !matches!(bytes.as_str(), "" | "0"));
     if let Some(limit) = BUILD_LIMITS.into_iter().find(|limit| is_set(limit)) {
-        let words = format!("{limit} is not supported: what builds have left goes as a whole");
+        let words = format!("{limit} is not supported: the build cache can only be pruned as a whole");
         return Err(Error::new(ErrorKind::NotSupported, words).into());
     }
     let reclaimed = aside(move || node.engine.prune_builds(&filters)).await?;

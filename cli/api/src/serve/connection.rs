@@ -1,4 +1,4 @@
-//! A connection with the place that it takes.
+//! A client connection that holds a connection permit and lingers on close.
 
 use std::any::Any;
 use std::io::{self, IoSlice};
@@ -15,16 +15,16 @@ use tokio::time::timeout;
 
 use crate::transfer::Present;
 
-/// How long a client may go on talking after the last word to it: who is cut off in the middle of a request, because he stood
-/// still for a moment, does not read why it was refused. Shorter than the server's own farewell.
+/// How long to keep reading after the final response: a client that is cut off mid-request, after a brief stall, would
+/// not see why it was rejected. Shorter than the server's shutdown grace period.
 const LINGER: Duration = Duration::from_secs(4);
 
-/// What bytes come and go by.
+/// A bidirectional byte stream.
 pub(super) trait Stream: Any + AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: Any + AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Somebody who is counted until this is dropped.
+/// Counts as an open connection until dropped.
 pub(super) struct Guest {
     present: watch::Sender<Present>,
     _place: OwnedSemaphorePermit,
@@ -43,7 +43,7 @@ impl Drop for Guest {
     }
 }
 
-/// A connection. Whoever has it in the end, as after an upgrade, gives its place back by dropping it.
+/// A connection. Its final owner, for example after an upgrade, releases the permit by dropping it.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
     /// `None` once it is dropped.
@@ -63,7 +63,7 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// Closed with something unread, a socket is reset by the kernel, and the client may lose what was said to it last.
+    /// The kernel resets a socket that is closed with unread data, and the client may then lose the last response.
     fn drop(&mut self) {
         let (Some(guest), Ok(runtime)) = (self.guest.take(), Handle::try_current()) else { return };
         let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
@@ -74,9 +74,9 @@ impl Drop for Connection {
     }
 }
 
-/// Says no more, and waits until the other end does the same.
+/// Shuts down the write half and reads until the peer does the same.
 async fn hear_out(mut stream: Box<dyn Stream>) {
-    // Who has left already hears nothing, and says nothing.
+    // Errors mean that the client has already disconnected.
     stream.shutdown().await.ok();
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.ok();
 }

@@ -1,4 +1,4 @@
-//! Sockets that listen: made here, or by whoever has started this program.
+//! Listening Unix and TCP sockets, either bound here or inherited through socket activation.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -21,16 +21,16 @@ use super::{Identity, Listening, ServeError, TcpClients, Terms};
 const QUEUE: u32 = 1024;
 /// What a client may take for TLS' handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// After how long of silence, how often, and how many times a client is asked whether it is there still.
+/// TCP keepalive: idle time, probe interval and probe count.
 const SILENCE: Duration = Duration::from_secs(30);
 const QUESTION_INTERVAL: Duration = Duration::from_secs(10);
 const QUESTIONS: u32 = 3;
-/// How long it may leave what is sent to it without a sign.
+/// How long sent data may remain unacknowledged.
 const UNANSWERED: Duration = Duration::from_secs(60);
 
 /// A socket that listens.
 pub(super) enum Socket {
-    /// The name goes first: nobody else's file has the socket's number as long as that is open.
+    /// The socket file is dropped first: its inode number cannot be reused while the socket is open.
     Unix {
         _name: Option<Name>,
         listener: UnixListener,
@@ -41,18 +41,18 @@ pub(super) enum Socket {
     },
 }
 
-/// Somebody who has connected.
+/// An accepted connection, before any TLS handshake.
 pub(super) struct Arrival {
     stream: Box<dyn Stream>,
     tls: Option<TlsAcceptor>,
 }
 
 impl Socket {
-    /// Has a socket. What is made below `run_root`, the directory of skep's own live state, can be reached by all whom the
-    /// socket lets in.
+    /// Opens a listening socket. If it is created under `run_root`, skep's runtime state directory, that directory is
+    /// made traversable for the socket's clients.
     ///
     /// # Errors
-    /// It cannot be had, or nobody has said who may use it.
+    /// The socket cannot be opened, or TCP has no access policy.
     pub(super) async fn open(listening: Listening, terms: &Terms, run_root: &Path) -> Result<Self, ServeError> {
         match listening {
             Listening::Unix(path) => {
@@ -66,7 +66,7 @@ impl Socket {
                 Ok(Self::Tcp { listener, tls })
             }
             Listening::Open(socket) => {
-                let unusable = || unheard("a socket that was handed over".to_owned());
+                let unusable = || unheard("an inherited socket".to_owned());
                 match sockopt::socket_domain(&socket).map_err(io::Error::from).map_err(unusable())? {
                     AddressFamily::UNIX => {
                         let listener = unix_listener(socket).map_err(unusable())?;
@@ -81,10 +81,10 @@ impl Socket {
         }
     }
 
-    /// Waits for somebody. Cancel safe.
+    /// Accepts a connection. Cancel safe.
     ///
     /// # Errors
-    /// The machine has no room for the connection, or it is broken already.
+    /// The host is out of resources, or the connection is already broken.
     pub(super) async fn accept(&self) -> io::Result<Arrival> {
         match self {
             Self::Unix { listener, .. } => {
@@ -94,7 +94,7 @@ impl Socket {
             Self::Tcp { listener, tls } => {
                 let (stream, address) = listener.accept().await?;
                 if let Err(error) = notice_silence(&stream) {
-                    tracing::debug!(%address, %error, "a client that is lost will be noticed late");
+                    tracing::debug!(%address, %error, "cannot enable TCP keepalive; a dead client will be detected late");
                 }
                 Ok(Arrival { stream: Box::new(Tcp(stream)), tls: tls.clone() })
             }
@@ -103,7 +103,7 @@ impl Socket {
 }
 
 impl Arrival {
-    /// What is said after the handshake, where there is one.
+    /// Performs the TLS handshake, if any, and returns the stream.
     ///
     /// # Errors
     /// The client is not let in, or takes too long.
@@ -121,7 +121,7 @@ impl TcpClients {
             Self::Nobody => Err(ServeError::Unprotected(address)),
             Self::Certified(files) => files.acceptor().map(Some),
             Self::Everybody => {
-                tracing::warn!(%address, "everybody who reaches this address has the machine");
+                tracing::warn!(%address, "any client that can reach this address has full control of this host");
                 Ok(None)
             }
             Self::Asked(shown) => shown.as_ref().map(Identity::acceptor).transpose(),
@@ -146,8 +146,8 @@ fn tcp_listener(socket: OwnedFd) -> io::Result<(TcpListener, SocketAddr)> {
     Ok((TcpListener::from_std(listener)?, address))
 }
 
-/// Has the kernel close a connection whose other end is lost: nobody else would know, and a program's output may not come
-/// for days.
+/// Enables TCP keepalive, so that the kernel closes a connection to a dead peer. Nothing else would detect it: a
+/// process may write no output for days.
 fn notice_silence(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -158,7 +158,7 @@ fn notice_silence(stream: &TcpStream) -> io::Result<()> {
     Ok(sockopt::set_tcp_user_timeout(stream, milliseconds)?)
 }
 
-/// A socket's name, removed with it unless another socket has it by then.
+/// A Unix socket's file, removed on drop unless another socket has replaced it.
 #[derive(Debug)]
 pub(super) struct Name {
     path: PathBuf,
@@ -176,7 +176,7 @@ impl Drop for Name {
         if file_at(&self.path).is_ok_and(|file| file == self.file)
             && let Err(error) = fs::remove_file(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "left for the next one to take over");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove the socket file; the next server will replace it");
         }
     }
 }
@@ -185,7 +185,7 @@ fn file_at(path: &Path) -> io::Result<(u64, u64)> {
     fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
-/// Makes a socket, in the place of one that nobody answers at any more.
+/// Binds a Unix socket, replacing a stale one.
 async fn bind(path: &Path, terms: &Terms, run_root: &Path) -> io::Result<(UnixListener, Name)> {
     let path = &std::path::absolute(path)?;
     let directory = path.parent().unwrap_or(path);
@@ -194,14 +194,14 @@ async fn bind(path: &Path, terms: &Terms, run_root: &Path) -> io::Result<(UnixLi
         let mode = fs::metadata(run_root)?.mode();
         fs::set_permissions(run_root, Permissions::from_mode(mode | 0o011))?;
     }
-    // Two that begin at once would each take the other's socket for one that was left.
+    // Two servers starting at once would each consider the other's socket stale.
     let locked = File::open(directory)?;
     locked.lock()?;
     make_room(path).await?;
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
     let name = Name::of(path)?;
-    // Nobody can connect before it listens.
+    // No client can connect before `listen`.
     chown(path, None, terms.group)?;
     fs::set_permissions(path, Permissions::from_mode(terms.mode))?;
     Ok((socket.listen(QUEUE)?, name))
@@ -214,13 +214,13 @@ async fn make_room(path: &Path) -> io::Result<()> {
         Ok(found) if found.file_type().is_socket() => {}
         // Docker, and skep 0.1.0, create a directory for a bind mount of a missing socket.
         Ok(found) if found.is_dir() && fs::remove_dir(path).is_ok() => return Ok(()),
-        Ok(_) => return refused(io::ErrorKind::AlreadyExists, "a file that is no socket is there: remove it first"),
+        Ok(_) => return refused(io::ErrorKind::AlreadyExists, "the path exists and is not a socket: remove it first"),
         Err(error) => return Err(error),
     }
     match UnixStream::connect(path).await {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        _ => refused(io::ErrorKind::AddrInUse, "somebody else answers there: end that program first"),
+        _ => refused(io::ErrorKind::AddrInUse, "another process is listening on it: stop that process first"),
     }
 }
 

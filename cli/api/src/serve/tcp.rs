@@ -1,4 +1,4 @@
-//! A TCP connection that tells whether anybody is at its other end, also from beneath TLS.
+//! A TCP stream whose flush detects a disconnected peer, even underneath TLS.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -8,8 +8,8 @@ use rustix::net::{SendFlags, send};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// What is written goes out at once, so that a flush has nothing to do but to look whether the client is there: TLS hands
-/// that on, and makes nothing of a write of nothing.
+/// Writes are unbuffered, so a flush only checks that the client is still connected. TLS passes a flush through, but
+/// drops an empty write.
 pub(super) struct Tcp(pub(super) TcpStream);
 
 impl AsyncRead for Tcp {
@@ -24,8 +24,8 @@ impl AsyncWrite for Tcp {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Nothing goes over the wire. The kernel refuses where the connection is lost, and not where the client only says no
-        // more.
+        // An empty send transmits nothing. It fails if the connection is lost, but not if the client has only closed
+        // its write half.
         Poll::Ready(send(&self.0, b"", SendFlags::NOSIGNAL).map(drop).map_err(io::Error::from))
     }
 

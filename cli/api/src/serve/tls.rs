@@ -1,4 +1,4 @@
-//! TLS: on both sides, where a client shows a certificate, too, or on the server's alone.
+//! Server TLS configuration, with client certificates (mutual TLS) or without.
 
 use std::fmt::{self, Display};
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use tokio_rustls::TlsAcceptor;
 
 use super::ServeError;
 
-/// What a server shows its clients, and what it wants to see of them: files in PEM.
+/// The PEM files for mutual TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// Who signs the clients' certificates.
+    /// The CAs that sign client certificates.
     pub authorities: PathBuf,
     /// The server's certificate, followed by those between it and its authority.
     pub certificate: PathBuf,
@@ -45,10 +45,10 @@ impl TlsFiles {
     }
 }
 
-/// What a server shows clients that have no certificate, in PEM.
+/// A server certificate and key in PEM, for TLS without client certificates.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Where it is from, for who has to be told that it is of no use.
+    /// The source path, for error messages.
     pub origin: PathBuf,
     /// The server's certificate, followed by those between it and its authority.
     pub certificate: Vec<u8>,

@@ -1,4 +1,4 @@
-//! `/swarm`: this node's part in it, and its settings.
+//! Handlers for `/swarm`: init, join, leave, inspect, update and unlock.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -101,7 +101,7 @@ async fn unlock(State(node): State<Node>, Body(request): Body<Unlocking>) -> Res
     Ok(node.engine.unlock_swarm(&request.unlock_key, &node.program).await?)
 }
 
-/// What a node's part in a swarm does not allow is not available there, to docker.
+/// Docker returns 503 for an operation that the node's swarm state does not allow.
 fn unavailable(error: Error) -> Failure {
     match error.kind() {
         ErrorKind::Conflict => Failure::from(error).with_status(StatusCode::SERVICE_UNAVAILABLE),

@@ -1,14 +1,16 @@
-//! What older versions of the API have no words for: their clients write a service back without it, and it stays.
+//! Preserves service fields that an older API version lacks, when a client of that version updates the service without
+//! them.
 
 use skep_engine::docker::mount::Mount;
 use skep_engine::docker::service::ContainerSpec;
 
 use crate::version::Version;
 
-/// The first version that has all of it.
+/// The first API version that has all of these fields.
 pub(super) const COMPLETE: Version = Version(48);
 
-/// Fills in from what was told what a client of that version cannot have meant to take away.
+/// Copies from the current spec the fields that a client of `version` does not know, and so cannot have meant to
+/// remove.
 pub(super) fn keep(version: Version, asked: &mut ContainerSpec, told: ContainerSpec) {
     if version < Version(46) {
         asked.oom_score_adj = asked.oom_score_adj.or(told.oom_score_adj);

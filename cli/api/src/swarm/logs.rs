@@ -1,4 +1,4 @@
-//! `/services/ID/logs` and `/tasks/ID/logs`: lines of many tasks, each with whose it is where that is asked for.
+//! `/services/ID/logs` and `/tasks/ID/logs`: merged task logs, optionally with each line's node, service and task ID.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -116,7 +116,7 @@ struct Writer {
     swarm: Swarm,
     framing: Framing,
     timestamps: bool,
-    /// What stands before the lines of each task, where it is asked for.
+    /// The cached line prefix of each task, if details were requested.
     details: Option<BTreeMap<String, String>>,
 }
 
@@ -131,7 +131,7 @@ impl Writer {
                 let details = self.details(&line).await;
                 Some(self.framing.frame(channel, &written(&line, self.timestamps, &details)))
             }
-            // Clients have no place for it.
+            // The log protocol has no way to send a notice.
             Ok(ServiceLog::Notice(notice)) => {
                 tracing::warn!(notice, "incomplete logs");
                 None

@@ -1,7 +1,7 @@
-//! The swarm and what is in it: `/swarm`, `/nodes`, `/services`, `/tasks`, `/secrets` and `/configs`.
+//! Swarm routes: `/swarm`, `/nodes`, `/services`, `/tasks`, `/secrets` and `/configs`.
 //!
-//! Who changes an object names the version of it that was read. Clients know docker's "update out of sequence", which comes
-//! with the status of an error of the server's.
+//! An update names the object version that the client read (optimistic locking). Clients recognize Docker's "update out
+//! of sequence", which has a server error status.
 
 mod cluster;
 mod compat;
@@ -40,7 +40,7 @@ impl Seen {
     }
 }
 
-/// What the state of an object does not allow is a bad request to docker's managers.
+/// Docker's managers return 400 for an operation that the object's state does not allow.
 fn refused(error: Error) -> Failure {
     match error.kind() {
         ErrorKind::Conflict | ErrorKind::InUse => Failure::from(error).with_status(StatusCode::BAD_REQUEST),

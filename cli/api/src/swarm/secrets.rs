@@ -1,4 +1,4 @@
-//! `/secrets` and `/configs`, which are of one kind here.
+//! Handlers for `/secrets` and `/configs`, which share one implementation.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -64,7 +64,7 @@ struct Change {
     version: Seen,
 }
 
-/// Docker's engine changes labels alone. Here the content may be another one, too: whoever deploys a stack anew sends both.
+/// Docker updates only labels. skep also updates the content: a client that redeploys a stack sends both.
 async fn update(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,

@@ -19,7 +19,7 @@ use crate::images::options;
 use crate::query::{Body, Filtered, Flag, Optional, Query};
 use crate::version::Version;
 
-/// Of the id of a machine's own network: the swarm's have shorter ones, and names.
+/// The length of a local network's ID. Swarm networks have shorter IDs, or are referred to by name.
 const OWN_ID_LENGTH: usize = 64;
 
 pub(super) fn routes() -> Router<Node> {
@@ -73,7 +73,7 @@ async fn inspect(
     Query(asked): Query<Inspection>,
 ) -> Result<Json<Service>> {
     let mut service = node.engine.swarm().await?.service(&id).await?;
-    // To docker an update that has changed nothing leaves one, too: shepherd ends where there is none.
+    // In Docker, even a no-op update sets `PreviousSpec`; shepherd exits if it is missing.
     if service.previous_spec.is_none() && service.update_status.is_none() && service.updated_at != service.created_at {
         service.previous_spec = Some(service.spec.clone());
     }
@@ -116,7 +116,7 @@ async fn name_builtin_networks(node: &Node, spec: &mut ServiceSpec) {
     }
 }
 
-/// Since version 1.30 it is the clients who look the image up, and name it as they want to have it.
+/// Since API 1.30 the client resolves the image, so the reference is used as given.
 fn pinning(version: Version, registries: &PullOptions) -> Pinning {
     Pinning {
         as_named: version >= Version(30),

@@ -1,4 +1,4 @@
-//! `POST /build`: a Dockerfile and all that it copies come as an archive, what is done goes back line by line.
+//! `POST /build`: builds an image with buildah from an uploaded context archive, and streams the output line by line.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Read};
@@ -32,10 +32,10 @@ use crate::failure::{Failure, Result};
 use crate::query::{All, Flag};
 use crate::transfer::{self, SILENCE_MAX};
 
-/// Clients before docker 23 speak to BuildKit by this address, and not by `/grpc`.
+/// Clients before Docker 23 reach BuildKit through this route instead of `/grpc`.
 const NO_BUILDKIT: &str = "skep has no BuildKit for this client, and builds with buildah: set DOCKER_BUILDKIT=0, or build with \
                            docker buildx";
-/// What begins an address of a context; anything else would be a file of this machine.
+/// Prefixes of a remote context URL. Anything else would name a file on this host.
 const REMOTE: [&str; 5] = ["http://", "https://", "git://", "git@", "github.com/"];
 /// Lines that wait for the client. When there are more, the build waits.
 const WAITING: usize = 64;
@@ -54,10 +54,10 @@ pub(super) async fn build(State(node): State<Node>, asked: All, headers: HeaderM
         // Closed with this, when the client leaves.
         let _here = here;
         let built = transfer::read(body, move |archive| {
-            // Only now: who waits for a place has no thread.
+            // Spawn only now, so that a request waiting for a permit holds no thread.
             let telling = spawn_blocking(move || tell(output, &teller));
             let built = run(&node.engine, &request, archive, (input, client));
-            // What was said on the way comes before the end.
+            // All build output is sent before the result.
             match (built, Handle::current().block_on(telling)) {
                 (Err(error), Ok(Some(step))) => Err(Error::new(error.kind(), step)),
                 (built, _) => built,
@@ -71,12 +71,12 @@ pub(super) async fn build(State(node): State<Node>, asked: All, headers: HeaderM
             last.send(line).await.ok();
         }
     };
-    // Whoever reads the lines has the work go on.
+    // Polling the output stream also drives the build.
     let lines = stream::select(ReceiverStream::new(lines), stream::once(work).filter_map(|()| future::ready(None)));
     Ok(transfer::told(transfer::begun(lines).await?))
 }
 
-/// Builds, and says into a pipe what happens. The end of the other one means that nobody wants the image any more.
+/// Runs the build, writing its output to one pipe. EOF on the other pipe cancels it.
 fn run(
     engine: &Engine,
     request: &BuildImage,
@@ -151,7 +151,9 @@ fn request(asked: &All) -> Result<BuildImage> {
     }
     let context = one("remote");
     if !context.is_empty() && !REMOTE.iter().any(|beginning| context.starts_with(beginning)) {
-        return Err(Failure::bad_request(format!("remote={context} is no address: send what is here as an archive")));
+        return Err(Failure::bad_request(format!(
+            "remote={context} is not a URL; upload a local context as a tar archive"
+        )));
     }
     let tags = asked.of("t").into_iter().filter(|tag| !tag.is_empty());
     let tags = tags.map(|tag| tag.parse::<Reference>().map_err(|error| Failure::bad_request(chain_of(&error))));
@@ -209,7 +211,7 @@ fn options(asked: &All) -> Result<Vec<(String, String)>> {
     Ok(options.into_iter().map(|(option, value)| (option.to_owned(), value)).collect())
 }
 
-/// A parameter that is JSON; nothing where it says nothing.
+/// Parses a JSON query parameter. Missing or empty yields the default.
 fn json_of<T: DeserializeOwned + Default>(asked: &All, name: &str) -> Result<T> {
     let text = asked.of(name).into_iter().next().filter(|text| !text.is_empty());
     let read =
@@ -228,7 +230,8 @@ struct Login {
     identitytoken: String,
 }
 
-/// Who the client is at registries, as files say it. What cannot be read is nobody, as to docker.
+/// Converts the `X-Registry-Config` header to the format of an auth file. As in Docker, an invalid header means no
+/// credentials.
 fn logins(header: &[u8]) -> String {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let text = GeneralPurpose::new(&URL_SAFE, config).decode(header).unwrap_or_default();

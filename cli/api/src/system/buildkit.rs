@@ -1,4 +1,4 @@
-//! `/grpc` and `/session`: docker's clients and a BuildKit, which speak HTTP/2 over the connection after the answer's head.
+//! `/grpc` and `/session`: upgrades the connection to HTTP/2 and relays it between a Docker client and BuildKit.
 
 use std::future::Future;
 
@@ -14,8 +14,8 @@ use crate::failure::{Failure, Result};
 
 const PROTOCOL: &str = "h2c";
 
-/// Which builder a client takes that goes by the answer: `2` is BuildKit. Clients before docker 23, and only they, would speak to
-/// it by `/build`, which builds as of old.
+/// The `Builder-Version` ping header: `2` is BuildKit. Clients before Docker 23 get `1`, since they would reach
+/// BuildKit through `/build`, which only runs classic builds.
 pub(super) fn builder(builds: &BuildRelay, asked: &HeaderMap) -> &'static str {
     let agent = asked.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     let release = agent.strip_prefix("Docker-Client/").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
@@ -25,12 +25,12 @@ pub(super) fn builder(builds: &BuildRelay, asked: &HeaderMap) -> &'static str {
     }
 }
 
-/// Clients ask BuildKit.
+/// `POST /grpc`: calls from the client to BuildKit.
 pub(super) async fn answer(State(node): State<Node>, request: Request) -> Result<Response> {
     switch(request, |client| node.builds.answer(client))
 }
 
-/// BuildKit asks clients.
+/// `POST /session`: calls from BuildKit to the client.
 pub(super) async fn attend(State(node): State<Node>, request: Request) -> Result<Response> {
     node.builds.server()?;
     let headers = request.headers().clone();
@@ -52,7 +52,7 @@ where
     tokio::spawn(async move {
         match switched.await {
             Ok(connection) => talk(TokioIo::new(connection)).await,
-            Err(error) => tracing::debug!(%error, "a client left before it was connected"),
+            Err(error) => tracing::debug!(%error, "client disconnected before the connection was upgraded"),
         }
     });
     let headers = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, PROTOCOL)];

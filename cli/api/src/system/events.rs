@@ -45,8 +45,8 @@ pub(super) async fn events(
     Ok(([(header::CONTENT_TYPE, records.content_type())], Body::from_stream(told)).into_response())
 }
 
-/// Clients have no place for a notice. What happened, and to whom, is said twice in every version, although docker's daemon says it
-/// once since 1.52: those in Python speak the newest version that there is, and read it where it always was.
+/// Notices are only logged: the protocol cannot carry them. Events keep the legacy action and ID fields in every
+/// version, although Docker drops them from 1.52: Python clients use the newest version and still read those fields.
 fn event(news: News) -> Option<Message> {
     match news {
         News::Event(event) => Some(event),

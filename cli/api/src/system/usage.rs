@@ -28,8 +28,8 @@ pub(super) async fn disk_usage(State(node): State<Node>, version: Version, asked
     Ok(Json(told(&usage, &kinds, version, is_verbose)))
 }
 
-/// Since version 1.52 there are sums, with the things themselves for who wants them. Who does not say so may look for them where
-/// they were before.
+/// Since API 1.52 the response has totals, which include the items if `verbose` is set. Otherwise the items stay in
+/// their legacy fields.
 fn told(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
     let mut things = things(usage, kinds);
     if version < Version(52) {
@@ -60,7 +60,7 @@ fn sums_of(kind: Kind) -> &'static str {
     }
 }
 
-/// Of what was not asked for, nothing is said, which is not that there is none.
+/// Kinds that were not requested are `null`, as opposed to empty.
 fn things(usage: &DiskUsage, kinds: &[Kind]) -> Value {
     let mut things = value(usage);
     for kind in Kind::ALL.into_iter().filter(|kind| !kinds.contains(kind)) {

@@ -1,5 +1,5 @@
-//! Networks and volumes that are there and not as their file says. They stay: changed, they would be others, and containers are on
-//! them. Pure.
+//! Detects drift between existing networks and volumes and their Compose definitions. They are kept, with a warning:
+//! changing one means recreating it while containers use it. No I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,10 +11,10 @@ use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 use crate::docker::volume::{self, Volume};
 use crate::networks::{BRIDGE_OPTION, VXLAN_OPTION};
 
-/// Labels that begin so say who has made something, and not what it is.
+/// Labels with this prefix record which tool created an object and are not part of its configuration.
 const OF_TOOLS: &str = "com.docker.";
 
-/// What the user should know of a network that is there; `remedy` says how to have the other one.
+/// A warning if an existing network differs from its definition. `remedy` says how to recreate it.
 pub(crate) fn network(asked: &CreateRequest, present: &Network, remedy: &str) -> Option<String> {
     // A network is given these where its file does not name them.
     let is_given = |name: &str, is_asked: bool| !is_asked && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
@@ -25,14 +25,14 @@ pub(crate) fn network(asked: &CreateRequest, present: &Network, remedy: &str) ->
         ("enable_ipv4", asked.enable_ipv4.unwrap_or(true) != present.enable_ipv4.unwrap_or(true)),
         ("enable_ipv6", asked.enable_ipv6.flatten().unwrap_or_default() != present.enable_ipv6),
         ("internal", asked.internal != present.internal),
-        // Whoever is on a machine may join its networks anyway.
+        // Any container on the host can join a local network anyway.
         ("attachable", present.scope == "swarm" && asked.attachable != present.attachable),
         ("labels", differ(asked.labels.as_ref(), present.labels.as_ref(), is_of_tools)),
     ];
     told("network", &present.name, &settings, remedy)
 }
 
-/// What the user should know of a volume that is there.
+/// A warning if an existing volume differs from its definition.
 pub(crate) fn volume(asked: &volume::CreateRequest, present: &Volume, remedy: &str) -> Option<String> {
     let settings = [
         ("driver", asked.driver.as_ref().is_some_and(|driver| *driver != present.driver)),
@@ -52,7 +52,7 @@ fn is_of_tools(label: &str, _: bool) -> bool {
     label.starts_with(OF_TOOLS)
 }
 
-/// Whether texts differ, but for those that do not count; `is_left_out` hears also whether one is asked for.
+/// Whether two maps differ, ignoring the keys for which `is_left_out(key, is_requested)` holds.
 fn differ(asked: Option<&Texts>, present: Option<&Texts>, is_left_out: impl Fn(&str, bool) -> bool) -> bool {
     let text = |texts: Option<&Texts>, name: &str| texts.and_then(|texts| texts.get(name)).cloned();
     let mut names = asked.into_iter().chain(present).flat_map(BTreeMap::keys);
@@ -62,7 +62,7 @@ fn differ(asked: Option<&Texts>, present: Option<&Texts>, is_left_out: impl Fn(&
     })
 }
 
-/// Whether a network has other addresses than it is to have. What its file leaves open may be any.
+/// Whether a network's addresses differ from the requested ones. Unspecified values match anything.
 fn has_other_addresses(asked: &Ipam, present: &Ipam) -> bool {
     let (asked, present) = (pools(asked), pools(present));
     let is_ipv6 = |subnet: &str| subnet.contains(':');
@@ -91,7 +91,7 @@ fn is_other(asked: &IpamConfig, present: &IpamConfig) -> bool {
             .any(|(name, address)| is_other(Some(address), reserved.and_then(|addresses| addresses.get(name))))
 }
 
-/// An address or a subnet as everybody writes it.
+/// The canonical form of an address or subnet.
 fn plain(text: &str) -> String {
     let subnet = text.parse::<IpNet>().map(|subnet| subnet.trunc().to_string());
     subnet.or_else(|_| text.parse::<IpAddr>().map(|address| address.to_string())).unwrap_or_else(|_| text.to_owned())

@@ -1,4 +1,4 @@
-//! Programs that a service wants to be run in its containers once they are started, or before they stop.
+//! Runs a service's `post_start` and `pre_stop` lifecycle hooks in its containers.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::streams::AsyncSession;
 
-/// What the last hooks have where there is no grace: they would not even be started.
+/// The minimum time for `pre_stop` hooks: with no grace period they would not even start.
 const LAST_HOOKS_MIN: Duration = Duration::from_secs(2);
 
-/// Runs them one after the other, here and in a swarm's tasks.
+/// Runs hooks in order. Used for local containers and for swarm tasks.
 ///
 /// # Errors
 /// One cannot be run, or fails.
@@ -61,8 +61,8 @@ impl Engine {
         done.map_err(|error| error.because(format!("container {container}")))
     }
 
-    /// Those that come before a container stops; one that fails keeps nothing running, nor one that takes longer than the grace
-    /// period. That is `seconds` if they are said, and without end if they are less than none.
+    /// Runs the `pre_stop` hooks. A hook that fails or exceeds the grace period does not prevent the stop. `seconds`
+    /// overrides the grace period; a negative value means no limit.
     pub(super) async fn run_last_hooks(&self, container: &str, service: Option<&Service>, seconds: Option<i64>) {
         let Some(service) = service else { return };
         let asked = seconds.map(|seconds| seconds.saturating_mul(1_000_000_000));
@@ -71,7 +71,7 @@ impl Engine {
         match tokio::time::timeout(grace, self.run_hooks(container, "pre_stop", &service.pre_stop)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(container, error = crate::error::chain_of(&error), "a hook failed"),
-            Err(_) => tracing::warn!(container, "a pre_stop hook has not ended within the grace period"),
+            Err(_) => tracing::warn!(container, "a pre_stop hook did not finish within the grace period"),
         }
     }
 }

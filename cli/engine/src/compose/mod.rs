@@ -1,7 +1,7 @@
-//! Projects of Compose files on this machine: networks, volumes and containers, in the order in which they need each other.
+//! Runs Compose projects on this host: creates networks, volumes and containers in dependency order.
 //!
-//! Names and labels are those of docker's Compose, so that either finds what the other has made. What is as its file says stays.
-//! Everything is async: images are pulled, and containers are waited for, side by side.
+//! Names and labels match Docker Compose, so each tool finds what the other created. Objects that match their
+//! definition are left alone. Images are pulled and containers are awaited concurrently.
 
 pub(crate) mod drift;
 #[cfg(test)]
@@ -40,13 +40,13 @@ pub const WORKING_DIRECTORY: &str = "com.docker.compose.project.working_dir";
 pub const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
 const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
-/// The volumes without a name that a container has from the one before it, with commas between them: skep's own.
+/// A skep-specific label: the comma-separated anonymous volumes that a container inherited from the one it replaced.
 const INHERITED: &str = "skep.compose.inherited-volumes";
 const NETWORK: &str = "com.docker.compose.network";
 const VOLUME: &str = "com.docker.compose.volume";
 const VERSION: &str = "com.docker.compose.version";
 
-/// What becomes of something of a project, in Compose's words.
+/// A progress event for a project's object, in Compose's wording.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct News {
     /// `Network`, `Volume` or `Container`.
@@ -63,7 +63,7 @@ impl fmt::Display for News {
     }
 }
 
-/// Hears what becomes of a project.
+/// A callback for progress events.
 pub type Tell<'a> = &'a (dyn Fn(News) + Send + Sync);
 
 fn tell(tell: Tell<'_>, kind: &'static str, name: &str, state: &'static str) {
@@ -94,7 +94,7 @@ impl Member {
         self.container.state == "running"
     }
 
-    /// Whether it has no program, and will have none unless it is started.
+    /// Whether it is stopped and stays so until it is started.
     pub fn has_ended(&self) -> bool {
         matches!(self.container.state.as_str(), "created" | "exited" | "dead")
     }
@@ -120,8 +120,8 @@ impl Engine {
         Ok(members)
     }
 
-    /// The container for a single command of a service, as `compose run` makes it: with the service's ports only where that is
-    /// asked for, as its own containers have them.
+    /// The container request for `compose run`. It publishes the service's ports only on request, since the service's
+    /// own containers hold them.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], with the line.

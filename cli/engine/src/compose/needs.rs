@@ -1,4 +1,4 @@
-//! What a project's containers need before there can be any: its networks and volumes.
+//! Creates the networks and volumes that a project's containers need.
 
 use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::Project;
@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::networks::ListNetworks;
 
 impl Engine {
-    /// What the user should know of the networks and volumes of this machine that are there already.
+    /// Warnings about existing local networks and volumes that differ from their definitions.
     ///
     /// # Errors
     /// They cannot be read.
@@ -48,7 +48,7 @@ impl Engine {
     /// Makes the networks and volumes that these services use, where they are not there.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] for what is external and not there, [`ErrorKind::BadArgument`] for what cannot be.
+    /// [`ErrorKind::NotFound`] for a missing external resource, [`ErrorKind::BadArgument`] for an invalid one.
     pub(super) async fn make_needs(&self, project: &Project, services: &[&str], news: Tell<'_>) -> Result<()> {
         let used: Vec<_> = services.iter().filter_map(|key| project.services.get(*key)).collect();
         let listed = self.list_networks(&ListNetworks::default()).await?;
@@ -81,7 +81,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether it had to be made.
+    /// Creates the volume if it is missing. Returns whether it was created.
     fn make_volume(&self, request: &CreateRequest, is_external: bool) -> Result<bool> {
         let name = request.name.as_deref().unwrap_or_default();
         match self.inspect_volume(name) {
@@ -93,7 +93,7 @@ impl Engine {
     }
 }
 
-/// Nothing, where that is all that has failed.
+/// Maps a not-found error to `None`.
 fn absent<T>(error: Error) -> Result<Option<T>> {
     if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
 }
@@ -113,8 +113,8 @@ fn volume<const N: usize>(asked: &Volume, own: [(&str, &str); N]) -> CreateReque
     }
 }
 
-/// The same failure, with the line of what is asked for.
+/// Adds the source position of the key at `path` to an error.
 fn located(project: &Project, path: &[&str], error: Error) -> Error {
-    let place = refused(project.refused(path, "it cannot be made"));
+    let place = refused(project.refused(path, "cannot be created"));
     error.because(place.to_string())
 }

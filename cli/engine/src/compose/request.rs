@@ -1,4 +1,4 @@
-//! From a service of a Compose file to the container that runs it on this machine, in docker's names and labels. Pure.
+//! Converts a Compose service to a container create request, with Docker Compose's names and labels. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +17,15 @@ use crate::docker::mount::{BindOptions, Mount};
 use crate::docker::{Empty, Named};
 use crate::error::Result;
 
-/// Keys that nothing here can honour.
+/// Unsupported keys, with the reason or an alternative.
 const REFUSED: &[(&str, &str)] = &[
     ("credential_spec", "it is for containers of Windows"),
-    ("pre_start", "make it a service of its own, and let this one depend on it"),
+    ("pre_start", "define it as a separate service and make this one depend on it"),
     ("provider", "nothing but containers can be a service"),
     ("use_api_socket", "mount the socket of `skep api` as a volume"),
 ];
 
-/// Of `deploy`, what one machine has no use for.
+/// The `deploy` keys that have no effect on a single host.
 const OF_SWARMS: &[&[&str]] = &[
     &["endpoint_mode"],
     &["labels"],
@@ -38,13 +38,13 @@ const OF_SWARMS: &[&[&str]] = &[
     &["update_config"],
 ];
 
-/// Of a secret or a config, what is not in the file that a container has of it.
+/// Keys of a secret or config that have no effect when it is only a file in a container.
 const OF_KEPT: &[(&str, &str)] = &[
-    ("driver", "it is what its file or variable holds"),
-    ("driver_opts", "it is what its file or variable holds"),
-    ("labels", "nothing is kept that could have them"),
-    ("name", "nothing is kept that could have it"),
-    ("template_driver", "the text is given as it is"),
+    ("driver", "the content comes from its file or variable"),
+    ("driver_opts", "the content comes from its file or variable"),
+    ("labels", "on one host, no object is stored that could have labels"),
+    ("name", "on one host, no object is stored that could have a name"),
+    ("template_driver", "the content is not expanded as a template"),
 ];
 
 /// The containers that there are, by their services.
@@ -69,7 +69,7 @@ pub enum Which {
     },
 }
 
-/// Refuses and warns of what a file asks for and this machine does not do.
+/// Rejects, or warns about, keys that are not supported on a single host.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line.
@@ -85,7 +85,7 @@ pub(super) fn check(project: &Project, key: &str, warnings: &mut Vec<Warning>) -
     Ok(())
 }
 
-/// Warns of what `deploy` says to swarms alone.
+/// Warns about `deploy` keys that apply only in a swarm.
 fn check_of_swarms(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     for fields in OF_SWARMS {
         let path = [&["services", key, "deploy"][..], *fields].concat();
@@ -104,7 +104,7 @@ fn check_of_swarms(project: &Project, key: &str, service: &Service, warnings: &m
     }
 }
 
-/// Warns of what a service can do without.
+/// Warns about keys that are ignored.
 fn check_left_out(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     for (field, is_said) in [("cpu_count", service.cpu_count.is_some()), ("cpu_percent", service.cpu_percent.is_some())]
     {
@@ -114,7 +114,7 @@ fn check_left_out(project: &Project, key: &str, service: &Service, warnings: &mu
     }
     let mut binds = service.volumes.iter().filter_map(|volume| volume.bind.as_ref());
     if binds.any(|bind| bind.selinux.is_some() && (bind.recursive.is_some() || bind.create_host_path == Some(false))) {
-        let words = "recursive and create_host_path are left out where selinux is said";
+        let words = "recursive and create_host_path are ignored when selinux is set";
         warnings.push(project.warning(&["services", key, "volumes"], words));
     }
     for (section, files, blobs) in
@@ -137,7 +137,7 @@ fn check_left_out(project: &Project, key: &str, service: &Service, warnings: &mu
     }
 }
 
-/// What is asked of a container of a service.
+/// Builds the create request for one container of a service.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line, for what refers to a container that is not there.
@@ -226,7 +226,8 @@ struct Linker<'a> {
 }
 
 impl Linker<'_> {
-    /// The first container of a service, by its id: whoever uses what is its own has to be made anew with it.
+    /// The ID of a service's first container. An ID is used so that containers that share its resources are recreated
+    /// with it.
     fn first(&self, field: &str, service: &str) -> Result<&str> {
         let found = self.present.get(service).and_then(|containers| containers.first());
         found.map(|container| container.id.as_str()).ok_or_else(|| {
@@ -235,7 +236,7 @@ impl Linker<'_> {
         })
     }
 
-    /// `service:NAME` as docker has it.
+    /// Translates `service:NAME` to Docker's `container:ID`.
     fn mode(&self, field: &str, mode: &Option<String>) -> Result<String> {
         match mode.as_deref() {
             Some(mode) => match mode.strip_prefix("service:") {
@@ -268,7 +269,7 @@ impl Linker<'_> {
     }
 }
 
-/// The mode, which is the first network, and how the container is on each.
+/// The network mode, which is the first network, and the endpoint settings for each network.
 fn networks(linker: &Linker<'_>, service: &Service, which: Which) -> Result<(String, Named<EndpointSettings>)> {
     if service.network_mode.is_some() {
         return Ok((linker.mode("network_mode", &service.network_mode)?, Named::default()));
@@ -359,7 +360,7 @@ fn host_config(linker: &Linker<'_>, service: &Service, network_mode: String, por
     })
 }
 
-/// What SELinux is to call files can only be said in the short form.
+/// Returns binds and mounts: SELinux relabeling can only be requested in the `Binds` form.
 fn mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
     let (mut binds, mut mounts) = (Vec::new(), Vec::new());
     for asked in &service.volumes {

@@ -1,4 +1,4 @@
-//! What a service of a Compose file is to docker's requests, whether it runs on one machine or in a swarm.
+//! Conversions from a Compose service to Docker API types, shared by single-host projects and swarm stacks.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ use crate::mount::Kind;
 /// Permissions of a secret's or a config's file where nothing is said.
 pub(crate) const FILE_MODE: u32 = 0o444;
 
-/// Refuses and warns of what neither one machine nor a swarm does.
+/// Rejects, or warns about, keys that are supported neither on a single host nor in a swarm.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line.
@@ -35,7 +35,7 @@ pub(crate) fn check(project: &Project, key: &str, service: &Service, warnings: &
     }
     if let Some(port) = service.ports.iter().find(|port| port.app_protocol.is_some()) {
         let words =
-            format!("the app_protocol of {} is left out: no port is treated by what is spoken there", port.target);
+            format!("the app_protocol of {} is ignored: ports are not handled by application protocol", port.target);
         warnings.push(project.warning(&["services", key, "ports"], words));
     }
     warnings.extend(overruled(project, key, service));
@@ -53,7 +53,7 @@ pub(crate) fn check(project: &Project, key: &str, service: &Service, warnings: &
     Ok(())
 }
 
-/// What is said in two places, and differently.
+/// Warns about settings that are given under two keys with different values.
 fn overruled(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
     fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
         one.zip(other).is_some_and(|(one, other)| one != other)
@@ -75,12 +75,12 @@ fn overruled(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
     pairs.into_iter().filter(|(_, _, differs)| *differs).map(warning).collect()
 }
 
-/// What a service's image is called: as it says, or after it where it is only built.
+/// A service's image name: its `image`, or `PROJECT-SERVICE` if it is only built.
 pub(crate) fn image(project: &str, key: &str, service: &Service) -> String {
     service.image.clone().unwrap_or_else(|| format!("{project}-{key}"))
 }
 
-/// The labels of something that belongs to others with the same one.
+/// `own` with the labels in `more` added.
 pub(crate) fn labelled<const N: usize>(own: &Texts, more: [(&str, &str); N]) -> Texts {
     let more = more.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
     own.clone().into_iter().chain(more).collect()
@@ -130,7 +130,7 @@ pub(crate) fn device_requests(service: &Service) -> Vec<DeviceRequest> {
     gpus.chain(reserved).collect()
 }
 
-/// What the containers may use at most: what `deploy` says comes first.
+/// The resource limits. Those under `deploy` take precedence.
 pub(crate) fn limits(service: &Service) -> Limits {
     let asked = service.deploy.as_ref().and_then(|deploy| deploy.resources.limits.clone()).unwrap_or_default();
     Limits {
@@ -145,7 +145,7 @@ pub(crate) fn replicas(service: &Service) -> u64 {
     service.scale.or_else(|| service.deploy.as_ref()?.replicas).unwrap_or(1)
 }
 
-/// `ADDRESS NAME` of `NAME=ADDRESS`, as the swarm has it.
+/// Converts `NAME=ADDRESS` to the swarm's `ADDRESS NAME`.
 pub(crate) fn host_line(text: &str) -> String {
     match text.split_once('=') {
         Some((name, address)) => format!("{address} {name}"),
@@ -153,7 +153,7 @@ pub(crate) fn host_line(text: &str) -> String {
     }
 }
 
-/// A mount. Volumes are called as the engine calls them, and made as the project says where they are not there yet.
+/// Converts a mount. A volume gets its engine name, and the project's options in case it must be created.
 pub(crate) fn mount(project: &Project, mount: &Mount, label: (&str, &str)) -> docker::Mount {
     let source = mount.source.clone().unwrap_or_default();
     let base = docker::Mount {
@@ -236,10 +236,10 @@ pub(crate) fn network(network: &Network, labels: Texts, usual_driver: &str) -> C
     }
 }
 
-/// What the secrets or configs of a project hold, by their keys; those that are there already are left out.
+/// The contents of a project's secrets or configs by key, except external ones.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`] for one that comes from nowhere; a file cannot be read.
+/// [`crate::ErrorKind::BadArgument`] if one has no source; a file cannot be read.
 pub(crate) fn contents(project: &Project, kind: &str) -> Result<BTreeMap<String, Data>> {
     let blobs = if kind == "secrets" { &project.secrets } else { &project.configs };
     let mut contents = BTreeMap::new();
@@ -254,7 +254,7 @@ pub(crate) fn contents(project: &Project, kind: &str) -> Result<BTreeMap<String,
     Ok(contents)
 }
 
-/// A project that cannot be.
+/// Converts a Compose error to a bad argument.
 pub(crate) fn refused(error: skep_compose::Error) -> Error {
     Error::bad_argument(error.to_string())
 }

@@ -1,4 +1,5 @@
-//! `compose stop` and `compose down`: containers in the reverse order of their dependencies, then what they needed.
+//! `compose stop` and `compose down`: stops containers in reverse dependency order, then removes networks, images and
+//! volumes.
 
 use futures::future::try_join_all;
 use skep_compose::Project;
@@ -14,7 +15,7 @@ use crate::filters::Filters;
 use crate::images::PlatformChoice;
 use crate::networks::ListNetworks;
 
-/// What goes with a project.
+/// What `compose down` removes.
 #[derive(Debug, Clone, Default)]
 pub struct Down {
     /// Images, by their names.
@@ -23,7 +24,7 @@ pub struct Down {
     pub volumes: bool,
     /// Containers of services that the file does not have.
     pub remove_orphans: bool,
-    /// Seconds until containers are killed; none: as each has it.
+    /// Seconds until containers are killed; `None` uses each container's own timeout.
     pub timeout: Option<i64>,
 }
 
@@ -31,7 +32,7 @@ impl Engine {
     /// Removes a project: its containers, networks, and where it is asked for, volumes.
     ///
     /// # Errors
-    /// Something cannot be removed; the rest stays, and the same again goes on.
+    /// Something cannot be removed. The rest is left, and a retry continues from there.
     pub async fn compose_down(&self, project: &Project, how: &Down, news: Tell<'_>) -> Result<()> {
         let members = self.members(project).await?;
         let is_own = |member: &&Member| {
@@ -64,7 +65,7 @@ impl Engine {
         aside(move || engine.project_members(&name)).await
     }
 
-    /// Stops containers, those last on which others depend; those of one service at once.
+    /// Stops containers in reverse dependency order, those of one service concurrently.
     ///
     /// # Errors
     /// One cannot be stopped.
@@ -122,10 +123,10 @@ impl Engine {
         Ok(())
     }
 
-    /// Removes a container of a project. Its volumes without a name are also those that it has from the one before it.
+    /// Removes a project's container. Its anonymous volumes include those inherited from the container it replaced.
     ///
     /// # Errors
-    /// As [`Engine::remove_container`]; that it is gone already is none.
+    /// As [`Engine::remove_container`], except that a missing container is not an error.
     pub async fn remove_member(
         &self,
         project: &Project,
@@ -183,7 +184,7 @@ impl Engine {
     }
 }
 
-/// What others still use stays, and keeps nothing else from going.
+/// A resource that is still in use is kept, and does not stop the removal of the rest.
 fn tell_removed(removed: Result<()>, kind: &'static str, name: &str, news: Tell<'_>) -> Result<()> {
     let state = match removed {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",
@@ -193,7 +194,7 @@ fn tell_removed(removed: Result<()>, kind: &'static str, name: &str, news: Tell<
     Ok(())
 }
 
-/// Containers by their services, those first on which others depend; last those whose services the project does not have.
+/// Groups containers by service, dependencies first. Containers of unknown services come last.
 pub(super) fn grouped<'a>(project: &Project, members: &[&'a Member]) -> Vec<Vec<&'a Member>> {
     let known = project.ordered();
     let chosen = |is_meant: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {

@@ -1,4 +1,4 @@
-//! `compose up`: services one after the other, each once those before it are what it waits for.
+//! `compose up`: reconciles services in dependency order, each after its `depends_on` conditions are met.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,16 +30,16 @@ use crate::error::{Error, Result, chain_of};
 use crate::images::PlatformChoice;
 use crate::streams::WaitCondition;
 
-/// How a container goes in whose place there may be another.
+/// Removal options for a container that may be replaced.
 const LEAVING_VOLUMES: RemoveContainer = RemoveContainer { force: true, volumes: false };
 
 /// How often it is looked how a container is.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Which containers are made anew.
+/// Which containers are recreated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Recreate {
-    /// Those that are not as their file says.
+    /// Those that differ from their definition.
     #[default]
     Changed,
     /// All.
@@ -48,24 +48,24 @@ pub enum Recreate {
     Never,
 }
 
-/// What is to be up.
+/// Options of `compose up`.
 #[derive(Debug, Clone, Default)]
 pub struct Up {
-    /// Services; all for none.
+    /// The services to start; empty means all.
     pub services: Vec<String>,
-    /// Leave those alone on which they depend.
+    /// Do not start dependencies (`--no-deps`).
     pub is_alone: bool,
-    /// Which containers are made anew.
+    /// Which containers are recreated.
     pub recreate: Recreate,
     /// How many containers services are to have, whatever their file says.
     pub scale: BTreeMap<String, u64>,
     /// Remove containers of services that the file does not have.
     pub remove_orphans: bool,
-    /// Only make the containers.
+    /// Create the containers without starting them.
     pub is_only_made: bool,
     /// Return once they are healthy, or run where they have no health checks.
     pub waits: bool,
-    /// Seconds until containers that stop are killed; none: as each has it.
+    /// Seconds until stopping containers are killed; `None` uses each container's own timeout.
     pub timeout: Option<i64>,
 }
 
@@ -78,7 +78,7 @@ struct Inline {
 }
 
 impl Engine {
-    /// What a project's user should know of its file, on one machine.
+    /// Validates a project for a single host and returns its warnings.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for what cannot be, with its line; what is there already cannot be read.
@@ -88,7 +88,7 @@ impl Engine {
         Ok(warnings.iter().map(Warning::to_string).chain(self.check_needs(project)?).collect())
     }
 
-    /// Has a project as its file says, of images that are here. Returns the containers of the services that were meant.
+    /// Reconciles a project with its files, using local images. Returns the containers of the selected services.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] and [`crate::ErrorKind::NotFound`] for what cannot be; a container does not start, or one
@@ -121,8 +121,8 @@ impl Engine {
         Ok(members.filter(|member| services.contains(&member.service.as_str()) && !member.is_one_off).collect())
     }
 
-    /// Makes what a container for a single command of a service needs: networks, volumes, and unless it is to be alone, the
-    /// services on which it depends. What runs of them goes on.
+    /// Prepares for `compose run`: creates networks and volumes and, unless `is_alone`, starts the dependencies.
+    /// Running containers are not recreated.
     ///
     /// # Errors
     /// As [`Self::compose_up`].
@@ -163,10 +163,14 @@ impl Engine {
     async fn create_with(&self, request: CreateContainer, files: &[Inline]) -> Result<CreateResponse> {
         let made = self.create_container(request).await?;
         if let Err(error) = self.fill(&made.id, files).await {
-            // It would be taken for whole the next time. Its volumes may be those of the one before.
+            // The next run would take the container as complete. Keep its volumes, which may be inherited.
             let how = RemoveContainer { force: true, volumes: false };
             if let Err(failure) = self.remove_container(&made.id, how).await {
-                tracing::warn!(container = made.id, error = chain_of(&failure), "a container without its files stays");
+                tracing::warn!(
+                    container = made.id,
+                    error = chain_of(&failure),
+                    "cannot remove a container after copying its secrets and configs failed"
+                );
             }
             return Err(error);
         }
@@ -182,7 +186,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Stops the containers of services that are to be restarted with one that was made anew: their turn to start is yet to come.
+    /// Stops the dependents that restart with a recreated service. They are started again later in the order.
     async fn stop_dependents(
         &self,
         project: &Project,
@@ -199,8 +203,7 @@ impl Engine {
         self.stop_members(project, &members.iter().filter(is_meant).collect::<Vec<_>>(), timeout, news).await
     }
 
-    /// Has as many containers of a service as are asked for, all as its file says. Returns whether one was made in the place of
-    /// another.
+    /// Brings a service to the requested number of up-to-date containers. Returns whether any was recreated.
     async fn converge(&self, project: &Project, key: &str, how: &Up, news: Tell<'_>) -> Result<bool> {
         let Some(service) = project.services.get(key) else { return Ok(false) };
         if !how.is_only_made && !how.is_alone {
@@ -256,7 +259,7 @@ impl Engine {
         let (surplus, wanted): (Vec<&Member>, Vec<&Member>) = own.iter().copied().partition(is_surplus);
         self.replace_members(project, &surplus, timeout, news).await?;
         for member in wanted {
-            // Whoever was to put another one in its place was killed before there was one.
+            // An earlier `up` renamed this container and was killed before creating its replacement.
             if let Some(name) = name_before(member) {
                 let (engine, id, name) = (self.clone(), member.container.id.clone(), name.to_owned());
                 aside(move || engine.rename_container(&id, &name)).await?;
@@ -265,7 +268,7 @@ impl Engine {
         self.members(project).await
     }
 
-    /// Makes a container, in the place of one that is not as it should be. What that has written to volumes without a name stays.
+    /// Creates a container, replacing `old` if given. Anonymous volumes are carried over.
     async fn make_member(
         &self,
         project: &Project,
@@ -292,7 +295,7 @@ impl Engine {
         Ok(name)
     }
 
-    /// A request for a container that goes on with the volumes without a name of the one before, where it is to have such.
+    /// Adds the old container's anonymous volumes to the request, where the new one would get such volumes.
     fn with_volumes_of(&self, old: &str, mut request: CreateContainer) -> Result<CreateContainer> {
         let before = self.inspect_container(old, false)?.mounts;
         let image = self.runtime()?.images().resolve(&request.body.config.image)?;
@@ -319,7 +322,7 @@ impl Engine {
         Ok(request)
     }
 
-    /// Makes a container in the place of one that has stopped. That one goes on if it fails.
+    /// Creates the replacement for a stopped container. On failure, the old one is restored.
     async fn create_instead(
         &self,
         project: &Project,
@@ -330,17 +333,21 @@ impl Engine {
     ) -> Result<()> {
         let (engine, id) = (self.clone(), old.container.id.clone());
         if asks_fixed_address(&request) && !aside(move || engine.leases(&id)).await?.is_empty() {
-            // An overlay lends the address to one container at a time, until that is removed.
+            // An overlay leases the address to one container at a time, until that container is removed.
             self.remove_member(project, old, LEAVING_VOLUMES, news).await?;
             return self.create_with(request, files).await.map(drop);
         }
         let (engine, id) = (self.clone(), old.container.id.clone());
-        // The new one's, by which it is known that this one was to go.
+        // The temporary name includes the new container's name, which marks this one as being replaced.
         let name = format!("{}_{}", names::short_id(&id), request.name.as_deref().unwrap_or(old.name()));
         aside(move || engine.rename_container(&id, &name)).await?;
         if let Err(error) = self.create_with(request, files).await {
             if let Err(failure) = self.restore(old).await {
-                tracing::warn!(container = old.container.id, error = chain_of(&failure), "it is not as it was before");
+                tracing::warn!(
+                    container = old.container.id,
+                    error = chain_of(&failure),
+                    "cannot restore the old container after a failed recreate"
+                );
             }
             return Err(error);
         }
@@ -379,7 +386,7 @@ impl Engine {
     /// Starts containers, those first on which others depend; those of one service at once.
     ///
     /// # Errors
-    /// One does not start, or a program that its service wants to be run then fails.
+    /// A container does not start, or a `post_start` hook fails.
     pub async fn start_members(&self, project: &Project, members: &[&Member], news: Tell<'_>) -> Result<()> {
         for group in grouped(project, members) {
             let start = group.into_iter().map(|member| {
@@ -398,14 +405,15 @@ impl Engine {
         tell(news, "Container", name, "Started");
         let done = self.run_hooks(name, "post_start", hooks).await;
         if done.is_err() {
-            // Else the next command would take it for done.
+            // Otherwise the next command would assume that the hooks have run.
             let (engine, failed) = (self.clone(), name.to_owned());
             aside(move || engine.stop_container(&failed, &skep_runtime::StopOptions::default())).await.ok();
         }
         done
     }
 
-    /// Waits until every container of a service is what another one needs; [`Condition::Started`] is healthy where it can be.
+    /// Waits until every container of a service meets `condition`. [`Condition::Started`] waits for health if there is
+    /// a health check.
     async fn await_service(&self, project: &Project, key: &str, condition: Condition) -> Result<()> {
         let members = self.members(project).await?;
         let own = members.iter().filter(|member| member.service == key && !member.is_one_off);
@@ -441,13 +449,13 @@ impl Engine {
         }
     }
 
-    /// Another one as soon as the container would be another one: also for another image of the same name.
+    /// A hash that changes whenever the container must be recreated, including for a new image under the same name.
     async fn config_hash(&self, request: &CreateContainer, files: &[Inline]) -> Result<String> {
         let (engine, name) = (self.clone(), request.body.config.image.clone());
         let image = look(move || engine.inspect_image(&name, &PlatformChoice::default())).await?;
         let contents: Vec<(&str, &str)> = files.iter().map(|file| (file.path.as_str(), file.text.as_str())).collect();
         let mut body = request.body.clone();
-        // Another release, another order, and the same files elsewhere make no other container.
+        // The skep version, the dependencies and the files' location do not require recreating.
         let unrelated = [VERSION, DEPENDS_ON, WORKING_DIRECTORY, CONFIG_FILES];
         body.config.labels.get_or_insert_default().retain(|label, _| !unrelated.contains(&label.as_str()));
         let all = serde_json::json!([request.name, body, image.id, contents]);
@@ -463,8 +471,8 @@ fn is_kept(member: &Member, hash: &str, recreate: Recreate) -> bool {
     }
 }
 
-/// Whether another container has its number and the name that it had: whoever has put that in its place was killed before this
-/// one was removed.
+/// Whether another container has this one's number and original name: an earlier `up` was killed after creating the
+/// replacement and before removing this one.
 fn is_replaced(member: &Member, own: &[&Member]) -> bool {
     let has_its_name = |other: &Member| member.name().strip_suffix(other.name()).is_some_and(|id| id.ends_with('_'));
     own.iter().any(|other| other.number == member.number && has_its_name(other))
@@ -482,7 +490,7 @@ fn asks_fixed_address(request: &CreateContainer) -> bool {
     addresses.any(|asked| asked.ipv4_address.is_some() || asked.ipv6_address.is_some())
 }
 
-/// The volumes that were made for a container, or for one before it. One that it names by its id is somebody else's.
+/// The anonymous volumes created for a container or its predecessors. A volume that it mounts by ID is not its own.
 fn made_for(record: &ContainerRecord) -> Vec<String> {
     let own = record.mounts.iter().filter(|point| point.anonymous).filter_map(|point| match &point.kind {
         MountType::Volume { name, .. } => Some(name.as_str()),
@@ -492,7 +500,8 @@ fn made_for(record: &ContainerRecord) -> Vec<String> {
     own.chain(inherited).map(str::to_owned).collect()
 }
 
-/// Mounts the volume of the container before where there is to be one without a name, be it only for the image.
+/// Reuses the previous container's volume for an anonymous mount at `target`, including one that only the image
+/// declares.
 fn inherit(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_image: bool) {
     match mounts.iter_mut().find(|mount| same_place(&mount.target, target)) {
         Some(mount) if mount.kind == "volume" && mount.source.is_empty() => volume.clone_into(&mut mount.source),
@@ -506,7 +515,7 @@ fn inherit(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_image: boo
     }
 }
 
-/// The secrets and configs of a service that are no files of this machine.
+/// The secrets and configs of a service that are not host files and must be copied in.
 fn inline(project: &Project, key: &str) -> Result<Vec<Inline>> {
     let Some(service) = project.services.get(key) else { return Ok(Vec::new()) };
     let mut files = Vec::new();
@@ -525,7 +534,8 @@ fn inline(project: &Project, key: &str) -> Result<Vec<Inline>> {
                     owner: owner(project, key, section, file)?,
                 }),
                 Source::External => {
-                    let words = "only a swarm keeps such: name a file, a variable or, of a config, its content";
+                    let words = "external secrets and configs exist only in a swarm: specify a file, a variable or, \
+                         for a config, its content";
                     return Err(refused(project.refused(&[section, &file.source, "external"], words)));
                 }
             }
@@ -538,7 +548,7 @@ fn owner(project: &Project, key: &str, section: &str, file: &FileMount) -> Resul
     let number = |text: &Option<String>| match text.as_deref() {
         None | Some("") => Ok(0),
         Some(text) => text.parse::<u64>().map_err(|_| {
-            refused(project.refused(&["services", key, section], format!("{text:?} is no number of a user or group")))
+            refused(project.refused(&["services", key, section], format!("{text:?} is not a numeric user or group ID")))
         }),
     };
     Ok((number(&file.uid)?, number(&file.gid)?))

@@ -18,7 +18,7 @@ pub struct Joining {
 }
 
 impl Engine {
-    /// Connects a container, running or not, to a network. An overlay of the swarm lends it an address.
+    /// Connects a container, running or not, to a network. On a swarm overlay it leases an address.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is connected, or the network cannot be joined.
@@ -30,8 +30,8 @@ impl Engine {
         }
     }
 
-    /// [`Self::connect_network`] for who has no async runtime: blocks, and connects the container unless the network may be
-    /// the swarm's.
+    /// [`Self::connect_network`] without an async runtime: blocks and connects the container, unless the network may be
+    /// a swarm network.
     ///
     /// # Errors
     /// As [`Self::connect_network`].
@@ -86,8 +86,8 @@ impl Engine {
         Ok(())
     }
 
-    /// [`Self::disconnect_network`] for who has no async runtime: blocks. Returns what the swarm had lent to the container, to
-    /// be given back by [`Self::release`].
+    /// [`Self::disconnect_network`] without an async runtime: blocks. Returns the container's swarm address leases, to
+    /// be passed to [`Self::release`].
     ///
     /// # Errors
     /// As [`Self::disconnect_network`].
@@ -100,8 +100,8 @@ impl Engine {
         }
         if leases::is_its_services(self, &record, network) {
             return Err(Error::forbidden(format!(
-                "container {} is a task, and would be sent what it cannot get: take network {network} from its service (service \
-                 update --network-rm, or --publish-rm for that of the routing mesh)",
+                "container {} is a task, and would still be sent traffic that it cannot receive: remove network \
+                 {network} from its service (service update --network-rm, or --publish-rm for the routing mesh)",
                 record.name
             )));
         }

@@ -13,7 +13,7 @@ use crate::engine::Engine;
 use crate::error::Result;
 use crate::images::PlatformChoice;
 
-/// A container that is asked for.
+/// A request to create a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CreateContainer {
@@ -21,7 +21,7 @@ pub struct CreateContainer {
     pub name: Option<String>,
     /// The platform that its image has to be for, `OS[/ARCHITECTURE[/VARIANT]]`; none: this machine's.
     pub platform: Option<String>,
-    /// What is mounted below directories of the host may be written to where these may only be read, as docker had it.
+    /// Submounts of read-only bind mounts stay writable, as in Docker before API 1.44.
     pub binds_writable_below: bool,
     /// It is started next, and need not survive a power cut before that.
     pub starts: bool,
@@ -29,11 +29,11 @@ pub struct CreateContainer {
     pub body: CreateRequest,
 }
 
-/// A container on its way.
+/// The result of the blocking part of creating a container.
 pub enum Begun {
     /// It is made.
     Made(CreateResponse),
-    /// The swarm has to lend it an address first: [`Engine::finish_container`].
+    /// It first needs an address lease from the swarm: [`Engine::finish_container`].
     OnOverlays(Box<Unfinished>),
 }
 
@@ -46,7 +46,7 @@ pub struct Unfinished {
 }
 
 impl Engine {
-    /// Refuses a request that cannot be carried out whatever images, networks and containers there are.
+    /// Validates a request without regard to which images, networks and containers exist.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
@@ -54,7 +54,7 @@ impl Engine {
         read(&self.runtime()?, request).map(drop)
     }
 
-    /// Makes a container of an image that is here. An overlay of the swarm lends it an address.
+    /// Creates a container from a local image, leasing addresses on swarm overlays.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] for an image, network, volume or container that is not there,
@@ -68,8 +68,8 @@ impl Engine {
         }
     }
 
-    /// [`Self::create_container`] for who has no async runtime: blocks, and makes the container unless it is on an
-    /// overlay of the swarm.
+    /// The blocking form of [`Self::create_container`], for callers without an async runtime. Creates the container
+    /// unless it is on a swarm overlay.
     ///
     /// # Errors
     /// As [`Self::create_container`].
@@ -79,7 +79,7 @@ impl Engine {
         let image = runtime.images().resolve(&request.body.config.image)?;
         let choice = PlatformChoice::read(request.platform.as_deref())?;
         read.warnings.extend(choice.check(&request.body.config.image, &image)?);
-        // Unlike a task, nobody makes it anew elsewhere.
+        // Unlike a task, this container would not be recreated elsewhere after a crash, so sync the image to disk.
         runtime.images().settle_image(&image.id)?;
         read.warnings.extend(validate::on_host(&runtime, &mut read.config)?);
         read.config.request = requested::to_store(&request.body, &image.config);
@@ -98,7 +98,7 @@ impl Engine {
         Ok(Begun::Made(CreateResponse { id: created.id, warnings: read.warnings }))
     }
 
-    /// Makes a container, for which the swarm lends addresses.
+    /// Leases overlay addresses from the swarm and creates the container.
     ///
     /// # Errors
     /// As [`Self::create_container`].
@@ -114,7 +114,7 @@ impl Engine {
         }
     }
 
-    /// The addresses that the swarm has lent to a container.
+    /// A container's address leases from the swarm.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`].

@@ -1,4 +1,4 @@
-//! `POST /containers/ID/exec`: from docker's request to what the runtime is asked for.
+//! `POST /containers/ID/exec`: validates Docker's exec request and converts it to runtime options.
 
 use skep_runtime::ExecOptions;
 

@@ -12,7 +12,7 @@ use crate::images::compressed::uncompressed;
 use crate::time::rfc3339;
 
 impl Engine {
-    /// Tells of what is at a path of a container; a symbolic link stands for itself.
+    /// The metadata of a path in a container. A symbolic link is not followed.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
@@ -30,13 +30,13 @@ impl Engine {
     /// Writes what is at a path of a container to `archive`, itself first; a symbolic link stands for itself.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or nobody takes the archive.
+    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or the archive cannot be written.
     pub fn copy_from_container(&self, name: &str, path: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
         Ok(self.runtime()?.copy_out(name, path, false, archive)?)
     }
 
-    /// Puts what an archive holds, plain or compressed, into a directory of a container. Only with `replaces`, a directory there
-    /// gives way to what is none, and the other way round.
+    /// Extracts an archive, plain or compressed, into a container's directory. Only with `replaces` may a non-directory
+    /// replace a directory, or the reverse.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`]; a file cannot be written.
@@ -54,7 +54,7 @@ impl Engine {
         thread::scope(|scope| {
             let copying = thread::Builder::new().spawn_scoped(scope, move || -> skep_runtime::Result<()> {
                 runtime.copy_in(name, path, placement, owner, &mut reader)?;
-                // What follows the archive: whoever writes it is not to miss its reader.
+                // Drain what follows the archive, so that the writer does not get a broken pipe.
                 io::copy(&mut reader, &mut io::sink()).ok();
                 Ok(())
             });
@@ -74,7 +74,7 @@ impl Engine {
         })
     }
 
-    /// Tells each file of a container that is not as in its image, a directory before what is in it.
+    /// Calls `tell` for each file that differs from the container's image, directories before their contents.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or `tell` fails.
@@ -93,13 +93,13 @@ impl Engine {
     /// Writes a container's files to `archive`, without what is mounted into it.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or nobody takes the archive.
+    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or the archive cannot be written.
     pub fn export_container(&self, name: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
         Ok(self.runtime()?.export(name, archive)?)
     }
 }
 
-/// The kind of a file and who may do what, as Go has it: the bits of its kind are others than the kernel's.
+/// Converts a Unix mode to Go's `FileMode`, whose type bits differ from the kernel's.
 fn file_mode(mode: u32) -> u32 {
     const DIRECTORY: u32 = 1 << 31;
     const SYMLINK: u32 = 1 << 27;

@@ -1,4 +1,5 @@
-//! `GET /containers/ID/json`: from what is recorded of a container to docker's JSON. Pure but for the records' reading.
+//! `GET /containers/ID/json`: converts a container's record to Docker's inspect JSON. Reading the records is the only
+//! I/O.
 
 use crate::convert::container::or_null;
 use crate::convert::container::set;
@@ -30,7 +31,7 @@ use crate::engine::Engine;
 use crate::error::Result;
 
 impl Engine {
-    /// Everything about a container; its size takes a while to tell.
+    /// Inspects a container. Computing its size is slow.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
@@ -245,7 +246,7 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
     let given = |text: &str| if text.is_empty() { "private" } else { text }.to_owned();
     let addresses = config.dns.iter().map(ToString::to_string).collect();
     let [masked, read_only] = config.system_paths();
-    // Where nothing is guarded, docker has lists only of who has asked for them.
+    // For a privileged container, Docker shows these lists only if they were requested.
     let guarded = |paths: Vec<String>, asked: &Option<Vec<String>>| {
         Some(Some(paths).filter(|_| !config.privileged || asked.is_some()))
     };
@@ -409,8 +410,8 @@ fn endpoint() -> EndpointSettings {
     EndpointSettings { gw_priority: Some(0), dns_names: Some(None), ..EndpointSettings::default() }
 }
 
-/// A container's legs, by network. As by docker, the way out of overlays is not told beside them: clients take every address here
-/// for one at which others reach the container.
+/// A container's endpoints by network name. As in Docker, the gateway bridge is omitted next to overlays: clients treat
+/// every address here as one where the container can be reached.
 pub(super) fn legs(id: &str, sandbox: &Sandbox) -> impl Iterator<Item = (String, EndpointSettings)> {
     let is_alone = sandbox.endpoints.len() == 1;
     sandbox.endpoints.iter().filter(move |leg| is_alone || leg.network_name != skep_net::GATEWAY_BRIDGE).map(|leg| {

@@ -1,12 +1,12 @@
-//! `run --network` on an overlay: the swarm lends an address to the container, under the container's id. On the swarm's
-//! other networks this machine gives out the address, and the lease only keeps the network from being removed.
+//! Address leases for standalone containers on swarm networks. On an overlay, the swarm allocates an address to the
+//! container's ID. On other swarm networks this host allocates it, and the lease only prevents the network's removal.
 //!
 //! ```text
 //! ROOT/leases/CONTAINER.NETWORK    empty; made before the address is asked for, removed after it is given back
 //! ```
 //!
-//! The lease is made before the container and given back when it is removed. Where that did not happen (the command
-//! was killed, the container removed itself, no manager answered), `janitor`, in the agent, does it.
+//! A lease is taken before the container is created and released when it is removed. If the release is missed (the
+//! command was killed, the container removed itself, no manager answered), the agent's `janitor` does it.
 
 mod janitor;
 
@@ -28,14 +28,14 @@ use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::networks::Meant;
 
-/// How long a network may take to come to this node.
+/// How long a network may take to be set up on this node.
 const ARRIVAL_PATIENCE: Duration = Duration::from_secs(30);
-/// After so long it is asked whether an encrypted one can come at all.
+/// After this delay, check whether this node supports an encrypted network at all.
 const DOUBT: Duration = Duration::from_secs(1);
-/// So long the agent has to try again what has failed, or to say what has become of a network that it has begun.
+/// How long the agent has to retry a failure, or to report the outcome of a network that it is setting up.
 const OUTCOME_PATIENCE: Duration = Duration::from_secs(4);
 
-/// One address lent to one container.
+/// One address leased to one container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease {
     container: String,
@@ -43,7 +43,7 @@ pub struct Lease {
 }
 
 impl Engine {
-    /// Which of a container's endpoints are on networks that the swarm may know: this machine does not.
+    /// The indexes of the endpoints whose networks are not local and may be the swarm's.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] for one where there is no swarm; this machine's networks cannot be read.
@@ -64,11 +64,11 @@ impl Engine {
         Ok(overlays)
     }
 
-    /// Has the swarm lend an address to each of those endpoints that is on one of its networks, and gives the container the id
-    /// that they are lent to.
+    /// Leases an address for each of these endpoints that is on a swarm network, and assigns the container the ID that
+    /// the leases are under.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] for a network that nobody knows, or what the swarm says. Nothing is lent then.
+    /// [`ErrorKind::NotFound`] for an unknown network, or the swarm's error. No lease is kept then.
     pub(crate) async fn lease(
         &self,
         runtime: &Runtime,
@@ -130,7 +130,8 @@ impl Engine {
         let answer = match client.create_attachment(request).await {
             Ok(answer) => answer,
             Err(error) => {
-                // Refused: nothing was lent. A connection that broke is another matter: the janitor asks again.
+                // Rejected, so nothing was leased. After a broken connection the marker stays, and the janitor checks
+                // again.
                 if !error.kind().is_retryable() && error.kind() != ErrorKind::Internal {
                     std::fs::remove_file(&marker).ok();
                 }
@@ -149,7 +150,7 @@ impl Engine {
         let NetworkSpec { annotations, config_from, driver_options, .. } = network.spec.unwrap_or_default();
         let network_name = annotations.unwrap_or_default().name;
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
-        // Not renamed: another command may be lent the same, and have done so.
+        // Written, not renamed: another command may hold the same lease and have renamed it already.
         std::fs::write(lease.marker(self), "").map_err(Error::file("write", &lease.marker(self)))?;
         if marker != lease.marker(self) {
             std::fs::remove_file(&marker).ok();
@@ -165,7 +166,7 @@ impl Engine {
         };
         if let Err(error) = arrived {
             self.give_back(&[lease]).await.ok();
-            return Err(error.because(format!("network {network_name} did not come to this node")));
+            return Err(error.because(format!("network {network_name} could not be set up on this node")));
         }
         Ok(Some(lease))
     }
@@ -185,13 +186,16 @@ impl Engine {
         Ok(())
     }
 
-    /// Gives addresses back; where the swarm cannot be reached, the agent does it later.
+    /// Releases leases. If the swarm is unreachable, the agent releases them later.
     pub async fn release(&self, leases: &[Lease]) {
         if leases.is_empty() {
             return;
         }
         if let Err(error) = self.give_back(leases).await {
-            tracing::warn!(error = chain_of(&error), "the container's addresses are given back later");
+            tracing::warn!(
+                error = chain_of(&error),
+                "cannot release the container's addresses now; the agent will retry"
+            );
         }
     }
 }
@@ -206,16 +210,16 @@ fn aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &EndpointConf
 fn lent_address(answer: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
     let address = answer.attachment.as_ref().map_or("", |attachment| &attachment.address);
     let bare = address.split('/').next().unwrap_or_default();
-    bare.parse().map_err(|_| Error::new(ErrorKind::Internal, format!("the swarm lent the address {address:?}")))
+    bare.parse()
+        .map_err(|_| Error::new(ErrorKind::Internal, format!("the swarm allocated an invalid address {address:?}")))
 }
 
 fn not_found(network: &str) -> Error {
     Error::not_found(format!("network {network} not found"))
 }
 
-/// The network comes to this node because of the lease: waits for the agent to have made it. That it is here says nothing before
-/// the node knows of the lease: it may be about to go with the last container that was on it.
-/// `sealed` is its name, if it is encrypted.
+/// Waits for the agent to set up the overlay for this lease. That the network exists means nothing until the node knows
+/// of the lease: it may be about to be removed with its last container. `sealed` is its name, if it is encrypted.
 async fn arrival(net: &Net, container: &str, network: &str, address: Ipv4Addr, sealed: Option<&str>) -> Result<()> {
     let id = NetworkId::new(network)?;
     let has_come = || net.is_lent(&id, address, short_id(container)).map_err(Error::from);
@@ -227,9 +231,10 @@ async fn arrival(net: &Net, container: &str, network: &str, address: Ipv4Addr, s
     wait_for(net, network, has_come).await
 }
 
-/// The same for one that is made of this machine's `settings`, and stays whoever is on it.
+/// Waits for a network that is created from this host's config-only network `settings`, and stays even without
+/// containers.
 async fn own_arrival(net: &Net, network: &str, settings: &str) -> Result<()> {
-    let remedy = || format!("it takes settings of this machine (network create --config-only {settings})");
+    let remedy = || format!("it needs a config-only network on this host (network create --config-only {settings})");
     net.networks().get(settings).map_err(|error| Error::from(error).because(remedy()))?;
     wait_for(net, network, || Ok(net.networks().get(network).is_ok())).await
 }
@@ -266,7 +271,7 @@ fn directory(engine: &Engine) -> PathBuf {
     engine.roots().root.join("leases")
 }
 
-/// The leases of a container: what it is on of the swarm, unless it is the swarm's own.
+/// A container's leases: one per swarm network that it is on. A task has none.
 pub(super) fn of_container(record: &ContainerRecord) -> Vec<Lease> {
     of_endpoints(record, &record.config.endpoints)
 }
@@ -280,7 +285,7 @@ pub(crate) fn of_endpoints(record: &ContainerRecord, endpoints: &[EndpointConfig
     lent.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
 }
 
-/// Whether a container is on an overlay because it is a task of a service that is; `network` is a name, or the beginning of an id.
+/// Whether a task's container is on an overlay because its service is. `network` is a name or an ID prefix.
 pub(crate) fn is_its_services(engine: &Engine, record: &ContainerRecord, network: &str) -> bool {
     let is_lent = |own: &EndpointConfig| {
         Lease { container: record.id.clone(), network: own.network.clone() }.marker(engine).exists()
@@ -288,7 +293,8 @@ pub(crate) fn is_its_services(engine: &Engine, record: &ContainerRecord, network
     record.is_task() && endpoint(record, network).is_some_and(|own| !is_lent(own))
 }
 
-/// How a container is on an overlay, which the marker of a killed command calls as its user has.
+/// A container's endpoint on a swarm network, by name or ID prefix: a killed command's marker names the network as the
+/// user did.
 fn endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
     let is_it =
         |own: &&EndpointConfig| own.network.starts_with(network) || own.network_name.as_deref() == Some(network);

@@ -1,5 +1,5 @@
-//! Start, stop, restart, kill, pause, unpause, rename, wait, and what can be asked of a container meanwhile. One call of
-//! the runtime each; all of them block.
+//! Container lifecycle operations: start, stop, restart, kill, pause, unpause, rename, wait, and status queries. Each
+//! is one blocking call to the runtime.
 
 use skep_runtime::StopOptions;
 use skep_runtime::state::Status;
@@ -10,7 +10,7 @@ use crate::engine::Engine;
 use crate::error::Result;
 
 impl Engine {
-    /// Starts a container; one that runs is left alone. Returns what its user should know.
+    /// Starts a container, unless it is running. Returns warnings for the user.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], or it cannot be started: [`crate::Error::exit_code`] is docker's.
@@ -21,7 +21,7 @@ impl Engine {
     /// Asks a container to end, and kills it when it does not.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a signal that is none.
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for an invalid signal.
     pub fn stop_container(&self, name_or_id: &str, how: &StopOptions) -> Result<()> {
         Ok(self.runtime()?.stop(name_or_id, how)?)
     }
@@ -34,7 +34,7 @@ impl Engine {
         Ok(self.runtime()?.halt()?)
     }
 
-    /// Stops a container if it runs, and starts it. Returns what its user should know.
+    /// Stops a container if it is running, and starts it. Returns warnings for the user.
     ///
     /// # Errors
     /// As [`Self::stop_container`] and [`Self::start_container`].
@@ -82,7 +82,7 @@ impl Engine {
         Ok(self.runtime()?.wait(name_or_id)?)
     }
 
-    /// Where in its life a container is.
+    /// A container's status.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].

@@ -1,4 +1,4 @@
-//! `GET /containers/json`: the containers that are asked for, newest first.
+//! `GET /containers/json`: lists and filters containers, newest first.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::engine::Engine;
 use crate::error::Result;
 use crate::filters::{Filters, Names, boolean};
 
-/// By `isolation` containers of Windows are told apart: here, all have the same.
+/// `isolation` distinguishes Windows containers; here all containers have the same.
 const FILTERS: [&str; 15] = [
     "id",
     "name",
@@ -91,7 +91,7 @@ impl Engine {
     }
 }
 
-/// A request that was read.
+/// The parsed filters of a request.
 struct Wanted<'a> {
     filters: &'a Filters,
     names: Names,
@@ -162,7 +162,7 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// An image of which containers are asked for.
+/// The image of an `ancestor` filter.
 #[derive(Debug)]
 struct Ancestor {
     given: String,
@@ -176,8 +176,8 @@ impl Ancestor {
         Self { given: given.to_owned(), name: whole_name(given), id }
     }
 
-    /// Whether a container of this image, by name and id, is one: of the same image, whatever it is called; or made by
-    /// this name, which may have gone to another image since.
+    /// Whether a container with this image name and ID matches: it has the same image under any name, or was created
+    /// from this name, which may since have moved to another image.
     fn is_of(&self, image: &str, image_id: &str) -> bool {
         let digits = |id: &'_ str| id.trim_start_matches("sha256:").to_owned();
         self.id.as_deref() == Some(image_id)
@@ -211,7 +211,7 @@ fn exposed(container: &ContainerSummary) -> impl Iterator<Item = (u16, PortProto
     each.flat_map(|(first, last, protocol)| (first..=last).map(move |port| (port, protocol)))
 }
 
-/// By which a mount is found: its place, and a volume's name or the host's path.
+/// The values that the `volume` filter matches: mount targets, volume names and host paths.
 fn mount_names(container: &ContainerSummary) -> impl Iterator<Item = String> {
     container.mounts.iter().flat_map(|point| {
         let source = match &point.kind {

@@ -1,4 +1,4 @@
-//! This machine's containers: a file for each operation of docker's API, and the parts of creating one.
+//! Local containers: one module per Docker API operation, plus the parts of container creation.
 
 pub(crate) mod connect;
 pub mod create;

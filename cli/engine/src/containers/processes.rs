@@ -19,7 +19,7 @@ const USERS: [&str; 11] = ["user", "pid", "%cpu", "%mem", "vsz", "rss", "tname",
 
 type Cell = fn(&Process) -> String;
 
-/// Columns by their names in ps, with what stands above them.
+/// The columns by their ps names, with their headers.
 const COLUMNS: [(&[&str], &str, Cell); 22] = [
     (&["%cpu", "pcpu"], "%CPU", |process| per_cent(process.row.cpu_seconds, process.age_seconds())),
     (&["%mem", "pmem"], "%MEM", |process| per_cent(process.kibibytes("VmRSS"), memory_total_bytes() / 1024)),
@@ -65,7 +65,7 @@ pub fn in_full(processes: Vec<TopRow>) -> Top {
     table(&named(&FULL), processes)
 }
 
-/// What stands above a column, and what is in it.
+/// A column's header and cell formatter.
 type Column = (String, Cell);
 
 fn column(name: &str) -> Option<Column> {
@@ -86,7 +86,7 @@ fn table(columns: &[Column], processes: Vec<TopRow>) -> Top {
     Top { titles: columns.iter().map(|(title, _)| title.clone()).collect(), processes: rows.collect() }
 }
 
-/// The columns that options of ps ask for. Which processes they choose is of no matter: it is the container's.
+/// The columns that ps options select. Options that select processes are ignored: all of the container's are listed.
 fn columns(options: &[String]) -> Result<Vec<Column>> {
     let mut chosen = Vec::new();
     let mut layout: &[&str] = &FULL;

@@ -1,4 +1,4 @@
-//! `POST /containers/prune`: what has ended goes.
+//! `POST /containers/prune`: removes stopped containers.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::filters::Filters;
 use crate::time::moment;
 
-/// Which containers go.
+/// Which containers to remove.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneContainers {
@@ -20,7 +20,7 @@ pub struct PruneContainers {
     pub filters: Filters,
 }
 
-/// What went.
+/// The result of a prune.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PrunedContainers {
@@ -31,7 +31,7 @@ pub struct PrunedContainers {
 }
 
 impl PruneContainers {
-    /// Refuses what cannot be read, before anybody is asked whether it is meant.
+    /// Validates the filters, before the user is asked to confirm.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -53,7 +53,7 @@ impl Engine {
         let mut pruned = PrunedContainers::default();
         for container in runtime.list(true)? {
             let stopped = matches!(container.state.status, Status::Created | Status::Exited | Status::Dead);
-            // A task that is ready waits for its turn, with its image and its volumes.
+            // A task in the ready state is waiting to start, and needs its image and volumes.
             let waits = container.state.status == Status::Created
                 && container.state.error.is_empty()
                 && container.labels.contains_key(TASK_LABEL);
@@ -70,7 +70,7 @@ impl Engine {
                     pruned.space_reclaimed += size;
                     pruned.containers_deleted.push(container.id);
                 }
-                // Somebody started or removed it meanwhile.
+                // It was started or removed concurrently.
                 Err(error) => tracing::warn!(container = container.id, %error, "not removed"),
             }
         }

@@ -28,7 +28,7 @@ impl Engine {
         Ok(self.runtime()?.remove_link(name)?)
     }
 
-    /// Removes a container, and gives back what the swarm has lent to it.
+    /// Removes a container and releases its swarm address leases.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that runs.
@@ -39,8 +39,8 @@ impl Engine {
         Ok(())
     }
 
-    /// [`Self::remove_container`] for who has no async runtime: blocks, and returns what the swarm has lent to the
-    /// container, to be given back by [`Self::release`].
+    /// The blocking form of [`Self::remove_container`], for callers without an async runtime. Returns the container's
+    /// leases, to be passed to [`Self::release`].
     ///
     /// # Errors
     /// As [`Self::remove_container`].
@@ -53,7 +53,7 @@ impl Engine {
             Err(_) => Vec::new(),
         };
         match runtime.remove(name_or_id, &RemoveOptions { force: how.force, volumes: how.volumes }) {
-            // Somebody else has removed it meanwhile.
+            // It was removed concurrently.
             Err(error) if how.force && error.is_not_found() => {}
             removed => removed?,
         }

@@ -1,11 +1,11 @@
-//! `GET /containers/ID/stats`: from what the kernel counts to docker's JSON.
+//! `GET /containers/ID/stats`: converts cgroup and interface counters to Docker's JSON.
 
 use skep_runtime::{InterfaceTraffic, StatsSample};
 
 use crate::docker::stats::{BlockEntry, Blocks, Interface, Memory, Pids, ProcessorTime, Processors, Stats, Throttling};
 use crate::time::rfc3339;
 
-/// A sample, as docker tells it after the one `before`; of a container that does not run there is its name alone.
+/// Converts a sample, with `before` as the previous one. A container that is not running has only its name and ID.
 pub fn shown(sample: StatsSample, before: Option<&Stats>) -> Stats {
     let (name, id) = (format!("/{}", sample.name), sample.id);
     let Some(used) = sample.cgroup else { return Stats { name, id, ..Stats::default() } };

@@ -1,4 +1,4 @@
-//! How a container stands, in docker's words: `Up 3 minutes (healthy)`.
+//! Formats a container's status as Docker does: `Up 3 minutes (healthy)`.
 
 use jiff::Timestamp;
 use skep_common::human;

@@ -8,7 +8,7 @@ use crate::docker::refuse;
 use crate::engine::Engine;
 use crate::error::Result;
 
-/// A change that was read; it can be made of several containers.
+/// A validated update, which can be applied to several containers.
 #[derive(Debug, Clone)]
 pub struct UpdateContainer(Update);
 

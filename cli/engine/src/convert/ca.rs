@@ -20,8 +20,7 @@ pub(crate) fn told(authority: &api::ExternalCa) -> ExternalCa {
     }
 }
 
-/// What docker tells of a node that stands so towards the swarm's authority. A root that is no longer the swarm's is named
-/// by its digest.
+/// Docker's `TLSInfo` for a node's trust state. A root that is no longer the swarm's is shown by its digest.
 pub(crate) fn tls_info(root: &RootCa, standing: &NodeAuthority) -> TlsInfo {
     let known = |digest: &str| [Some(root), root.next()].into_iter().flatten().find(|root| root.cert_digest == digest);
     let trusted = standing.trusted.iter().map(|digest| match known(digest) {

@@ -1,4 +1,4 @@
-//! Docker's words for what the swarm knows as numbers, there and back. Used by the JSON and by the command line's tables.
+//! Converts between the swarm's protobuf enums and Docker's names for them. Used by the JSON and the CLI's tables.
 
 use crate::error::{Error, Result};
 use skep_cluster::api::{
@@ -7,10 +7,10 @@ use skep_cluster::api::{
     UpdateState,
 };
 
-/// How a port says that its clients appear to come from the node that they came in by.
+/// The `source` value of a port whose clients are masqueraded as the ingress node.
 pub(crate) const MASQUERADE: &str = "masquerade";
 
-/// A value with a word.
+/// An enum whose values have Docker names.
 pub(crate) trait Word: Sized + Copy + 'static {
     /// Every value with its word.
     const ALL: &'static [(Self, &'static str)];

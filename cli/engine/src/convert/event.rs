@@ -1,5 +1,4 @@
-//! What the managers tell of the swarm, as docker's events: of objects what docker tells, of tasks what docker tells of
-//! containers.
+//! Converts swarm events to Docker events: object events as in Docker, and task events in the form of container events.
 
 use std::collections::BTreeMap;
 
@@ -88,7 +87,7 @@ fn has_started(task: &TaskFacts) -> bool {
     }
 }
 
-/// A state in which a container runs, or has run, is told as what happened to the container; any other as the task's.
+/// A state in which the container runs or has run becomes a container event; any other becomes a task event.
 fn of_task(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &TaskFacts) -> Vec<Message> {
     let ran = matches!(before, Some(Object::Task(before)) if has_started(before));
     let container = now.container.clone().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Generic resources, what a node has beside processors and memory: docker's list and the swarm's counts and names.
+//! Generic resources (those other than CPU and memory): converts between Docker's list and the swarm's counts and
+//! names.
 
 use std::collections::BTreeMap;
 

@@ -14,5 +14,5 @@ pub(crate) mod task_to_container;
 pub(crate) mod template;
 pub(crate) mod validate_task;
 
-/// What tasks are, in docker's word: it has plugins, too.
+/// Docker's runtime name for container tasks; Docker also has plugin tasks.
 pub(crate) const RUNTIME: &str = "container";

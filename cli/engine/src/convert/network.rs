@@ -1,4 +1,4 @@
-//! A network in docker's words, from what this machine and what the swarm know of it. Pure.
+//! Converts local and swarm networks to Docker's network JSON. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ pub(crate) fn of_definition(definition: &NetworkDefinition) -> Network {
         attachable: definition.attachable,
         config_only: definition.config_only,
         config_from: ConfigReference { network: definition.config_from.clone().unwrap_or_default() },
-        // Clients expect the key in a list, too, where docker names nobody.
+        // Clients expect the key even in a list, where Docker leaves it empty.
         containers: Some(Named::default()),
         options: Some(options),
         labels: Some(definition.labels.clone()),
@@ -156,7 +156,7 @@ pub(crate) fn listed(network: &SwarmNetwork) -> Network {
     }
 }
 
-/// One of the swarm's networks: what a manager knows of it, and who is on it on this machine.
+/// A swarm network: the manager's view of it, plus its containers on this host.
 pub(crate) fn of_swarm(answer: &GetNetworkResponse, local: Option<&NetworkView>) -> Network {
     let id = answer.network.as_ref().map_or("", |network| network.id.as_str());
     let peers = answer.nodes.iter().map(|node| Peer {

@@ -1,5 +1,6 @@
-//! What the programs of tasks may do. The swarm keeps it as options, as `--security-opt` has them; docker has words of its own
-//! for most of them, which its clients write back, and none for the rest.
+//! Converts between Docker's `Privileges` (SELinux, seccomp, AppArmor, no-new-privileges) and the `--security-opt`
+//! strings that the swarm stores. Docker has fields for most options, which its clients write back, and none for the
+//! rest.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::docker::privileges::{AppArmor, Privileges, Seccomp, SelinuxContext};
 use crate::docker::{refuse, refuse_all};
 use crate::error::{Error, Result};
 
-/// The options that say what is asked for, in either way.
+/// Merges both forms of the request into security options.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what is another system's.
@@ -66,7 +67,7 @@ fn calls(seccomp: &Seccomp) -> Result<Option<String>> {
     }
 }
 
-/// In one order and in the same words, whoever asks for them. Of two about the same, the last counts.
+/// Sorts the options and normalises their spelling. Of two with the same key, the last wins.
 pub(crate) fn settled(options: Vec<String>) -> Vec<String> {
     let about = |option: &str| {
         let end = if option.starts_with("label=") { ':' } else { '=' };
@@ -80,7 +81,7 @@ pub(crate) fn settled(options: Vec<String>) -> Vec<String> {
     options.collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
-/// What docker has words for, and the options that it has none for.
+/// Splits the options into Docker's `Privileges` and those that it has no field for.
 pub(crate) fn told(options: &[String]) -> (Option<Privileges>, Vec<String>) {
     let mut told = Privileges::default();
     let others = options.iter().filter(|option| !tell(&mut told, option)).cloned().collect();

@@ -1,4 +1,4 @@
-//! Services and tasks of the swarm as docker's JSON. The way back is in [`super::service_from_docker`].
+//! Converts the swarm's services and tasks to Docker's JSON. [`super::request`] does the reverse.
 
 use std::collections::BTreeMap;
 
@@ -212,7 +212,7 @@ fn task_spec(task: &TaskSpec) -> docker::TaskSpec {
     }
 }
 
-/// What was asked for; every service has a limit for the delay, if nobody names another.
+/// The restart policy as requested, without the default maximum delay that every service gets.
 fn restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPolicy> {
     let delay_max_ns = policy.delay_max_ns.filter(|delay| *delay != RESTART_DELAY_MAX_DEFAULT_NS);
     let asked = RestartPolicy { delay_max_ns, ..*policy };
@@ -420,7 +420,7 @@ fn ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
     ports.iter().map(one).collect()
 }
 
-/// Docker's way has no word.
+/// The name of the balancing method; `None` for the default, which is Docker's.
 fn balance(endpoint: &EndpointSpec) -> Option<String> {
     unless_default(endpoint.balance()).map(|balance| balance.word().to_owned())
 }
@@ -445,7 +445,7 @@ fn endpoint(service: &Service) -> docker::Endpoint {
     }
 }
 
-/// A port that a node leaves to a program of its own.
+/// A published port that a node leaves to one of its own processes.
 pub(crate) fn kept_port(kept: &KeptPort) -> docker::KeptPort {
     let port = kept.port.unwrap_or_default();
     docker::KeptPort {
@@ -456,7 +456,7 @@ pub(crate) fn kept_port(kept: &KeptPort) -> docker::KeptPort {
     }
 }
 
-/// A network as its tasks tell of it: in other words than a list of networks does.
+/// A network in the format used inside tasks, which differs from that of the network list.
 pub(crate) fn attached_network(network: &Network) -> Map<String, Value> {
     let meta = network.meta.unwrap_or_default();
     let shown = super::network::listed(network);
@@ -490,7 +490,7 @@ pub(crate) fn attached_network(network: &Network) -> Map<String, Value> {
 pub(crate) fn task(task: &Task) -> docker_task::Task {
     let meta = task.meta.unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
-    // What is wanted of a job's task is its end.
+    // The desired state of a job's task is `complete`.
     let desired = match task.desired_state() {
         TaskState::Running if task.job_iteration.is_some() => TaskState::Complete,
         desired => desired,
@@ -498,7 +498,7 @@ pub(crate) fn task(task: &Task) -> docker_task::Task {
     let bound = status.port_status.clone().unwrap_or_default();
     let attachment = |network: &skep_cluster::api::NetworkAttachment| docker_task::NetworkAttachment {
         network: Map::from_iter([("ID".to_owned(), json!(network.network_id))]),
-        // Prometheus finds no task at all if one has an address that is none.
+        // Prometheus discovers no tasks at all if one has an invalid address.
         addresses: network.address.clone().unless_empty().map(|address| vec![address]),
     };
     docker_task::Task {

@@ -1,4 +1,4 @@
-//! From a task to the container that carries it out. Pure.
+//! Converts a swarm task to its container's configuration. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -153,7 +153,7 @@ fn networks(
         let address = attached.address.split('/').next().unwrap_or_default();
         let address = address
             .parse()
-            .map_err(|_| ExecutorError::Fatal(format!("the task's address {:?} is not one", attached.address)))?;
+            .map_err(|_| ExecutorError::Fatal(format!("the task has an invalid address {:?}", attached.address)))?;
         let endpoint = EndpointConfig {
             network: id.to_string(),
             overlay: true,
@@ -184,7 +184,7 @@ pub(crate) fn mesh_ports(task: &Task) -> Vec<PublishedPort> {
             published: port_number(port.published_port)?,
             target: port_number(port.target_port)?,
             protocol: ports::net_protocol(port.protocol),
-            // Where they came in, that is done.
+            // Masquerading is done on the node where the connection came in.
             masquerade: false,
         })
     };
@@ -249,8 +249,8 @@ fn limits(spec: &TaskSpec) -> Limits {
     Limits { nano_cpus: positive(limits.nano_cpus).map(|cpus| cpus.max(skep_common::limits::NANO_CPUS_MIN)), cgroup }
 }
 
-/// What has to be changed of a container's limits so that they are those of its task; `None` if they are. One that goes
-/// is set as high as it can be.
+/// The update that brings a container's limits to its task's; `None` if they match. A removed limit is set to the
+/// maximum.
 pub(crate) fn changed_limits(present: &Limits, spec: &TaskSpec) -> Option<Limits> {
     let wanted = limits(spec);
     let changed = |present: Option<i64>, wanted: Option<i64>, none: i64| {
@@ -258,7 +258,7 @@ pub(crate) fn changed_limits(present: &Limits, spec: &TaskSpec) -> Option<Limits
         (present != wanted).then_some(wanted)
     };
     let cpus = changed(present.nano_cpus, wanted.nano_cpus, 0);
-    // Swap goes with the memory: who has no limit of the one has none of the other.
+    // Swap follows memory: without a memory limit there is no swap limit.
     let memory = |limits: &Limits| match limits.cgroup.memory {
         None | Some(i64::MAX) => (i64::MAX, Some(-1)),
         Some(memory) => (memory, limits.cgroup.memory_swap),

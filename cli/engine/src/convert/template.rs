@@ -1,5 +1,4 @@
-//! The templates in a service's environment, host name and mounts, and in its secrets and configs: `{{.Node.Hostname}}`
-//! and its kin.
+//! Expands Go templates such as `{{.Node.Hostname}}` in a task's environment, hostname, mounts, secrets and configs.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -10,10 +9,10 @@ use skep_cluster::model::{AssignedBlob, BlobKind, BlobReference, Task, blob_refe
 
 use crate::template::{self, Compiled, Lookup};
 
-/// What the templates of one task may make together: each is bounded, but there can be thousands.
+/// The total output limit for one task's templates: each is bounded, but there can be thousands.
 const MADE_BYTES_MAX: usize = 64 << 20;
 
-/// What the templates of one task can name, and how many bytes they have made.
+/// The data available to one task's templates, and the number of bytes rendered so far.
 pub(crate) struct Facts {
     named: Value,
     made: AtomicUsize,
@@ -107,7 +106,7 @@ fn not_found(kind: &str, target: &str, template: &str) -> String {
     }
 }
 
-/// What a task has of a kind, by target; a text only, for another cannot be part of one.
+/// A task's secrets or configs by target. Only text ones, since binary data cannot be part of a template.
 fn texts(task: &Task, blobs: &[Arc<AssignedBlob>], wanted: BlobKind) -> Vec<(String, String)> {
     let all = blob_references(&task.spec.container).zip(blobs).filter(|((kind, _), _)| *kind == wanted);
     let text = |((_, reference), blob): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
@@ -116,7 +115,7 @@ fn texts(task: &Task, blobs: &[Arc<AssignedBlob>], wanted: BlobKind) -> Vec<(Str
     all.filter_map(text).collect()
 }
 
-/// Functions of a template of a secret or a config: what the task has of each kind, by the names that the task knows.
+/// Template functions that look up a task's secrets, configs and variables by the names that the task uses.
 pub(crate) const LOOKUPS: [&str; 3] = ["secret", "config", "env"];
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Whether a node could make a service's container at all. What none could is refused where it is asked for, and stops
-//! no task that runs.
+//! Validates a service's container spec up front. A spec that no node could run is rejected at once, so that it stops
+//! no running task.
 
 use skep_cluster::api::ServiceSpec;
 use skep_cluster::model::{Task, TaskSpec};
@@ -9,10 +9,10 @@ use super::task_to_container;
 use crate::convert::container::networks::interface_options;
 use crate::error::{Error, Result};
 
-/// Describes the container as for a task of the service, its templates expanded, and has the runtime look at it.
+/// Builds the container configuration for a sample task, with templates expanded, and has the runtime validate it.
 ///
 /// # Errors
-/// What a node would say of it.
+/// The error that a node would report.
 pub(crate) fn check(spec: &ServiceSpec) -> Result<()> {
     let mut task = TaskSpec::from(spec.task.clone().unwrap_or_default());
     check_interfaces(&task)?;

@@ -1,5 +1,5 @@
-//! Which events a request lets through, by docker's rules: names and ids by how they begin, images and actions whole,
-//! labels all of them.
+//! Event filters, by Docker's rules: names and IDs match by prefix, images and actions exactly, and all labels must
+//! match.
 
 use skep_image::Reference;
 
@@ -7,11 +7,11 @@ use crate::docker::event::Message;
 use crate::error::Result;
 use crate::filters::Filters;
 
-/// Kinds of things to which something happens. Each is a filter by name, too.
+/// Event object types. Each is also a filter key that matches by name.
 const TYPES: [&str; 11] =
     ["config", "container", "daemon", "image", "network", "node", "plugin", "secret", "service", "task", "volume"];
 
-/// Actions that go on after a colon: without it, any will do.
+/// Actions that have a suffix after a colon. Without the suffix, a filter matches any.
 const OPEN_ENDED: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 
 /// Refuses what cannot be read.
@@ -34,7 +34,7 @@ pub(super) fn wants(filters: &Filters, event: &Message) -> bool {
     filters.any("event", |wanted| event.action == wanted || open && event.action.starts_with(wanted))
         && filters.any("type", |wanted| event.kind == wanted)
         && filters.any("scope", |wanted| event.scope == wanted)
-        // A thing of another kind that has such a name is not meant, as it is to docker.
+        // Unlike in Docker, an object of another type with that name does not match.
         && TYPES.iter().filter(|kind| **kind != "image").all(|kind| {
             filters.any(kind, |wanted| event.kind == *kind && begins(wanted))
         })

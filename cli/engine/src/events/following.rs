@@ -1,4 +1,4 @@
-//! The managers' part of the events, as long as somebody listens, whoever of them leads.
+//! Follows the swarm's event stream from the managers, reconnecting when the leader changes.
 
 use std::collections::VecDeque;
 
@@ -11,14 +11,14 @@ use crate::convert::event;
 use crate::error::Result;
 use crate::reconnect::ask_again;
 
-/// Events of the swarm. Dropped, nobody sends any more.
+/// A subscription to swarm events. Dropping it cancels the stream.
 pub(super) struct Following {
     client: Client,
     /// For the next leader, should this one be lost.
     request: WatchEventsRequest,
-    /// `None` while nobody has been asked, or the one who was is lost.
+    /// `None` before connecting and after the connection is lost.
     answers: Option<Answers<WatchEventsResponse>>,
-    /// Of the past, of which more is to come.
+    /// Events of a batch that is not complete yet.
     past: Vec<SwarmEvent>,
     ready: VecDeque<News>,
     is_caught_up: bool,
@@ -29,7 +29,7 @@ impl Following {
         Self { client, request, answers: None, past: Vec::new(), ready: VecDeque::new(), is_caught_up: false }
     }
 
-    /// Asks at once, so that what cannot be asked for is refused.
+    /// Connects immediately, so that an invalid request fails early.
     ///
     /// # Errors
     /// What the managers refuse.
@@ -38,7 +38,7 @@ impl Following {
         Ok(())
     }
 
-    /// All of the past that was asked for. May be given up waiting for, and asked again.
+    /// Reads all requested past events. Cancel safe: it can be called again.
     ///
     /// # Errors
     /// As [`Self::next`].
@@ -50,7 +50,7 @@ impl Following {
     /// What comes next; `None` when nothing can come any more.
     ///
     /// # Errors
-    /// What the managers refuse, or that none of them leads for long. Asked again, they are.
+    /// The managers reject the request, or have no leader for too long. Calling again retries.
     pub(super) async fn next(&mut self) -> Result<Option<News>> {
         loop {
             if let Some(news) = self.ready.pop_front() {
@@ -62,13 +62,13 @@ impl Following {
         }
     }
 
-    /// Waits for an answer; false when there is none any more. Cancel safe.
+    /// Waits for a response; false at the end of the stream. Cancel safe.
     async fn hear(&mut self) -> Result<bool> {
         let mut broken = None;
         loop {
             if let Some(error) = broken.take() {
                 self.answers = None;
-                // What was told in part is told again.
+                // An incomplete batch is sent again.
                 self.past.clear();
                 self.answers = Some(ask_again(error, || self.client.watch_events(self.request.clone())).await?);
             }

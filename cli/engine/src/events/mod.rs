@@ -1,4 +1,4 @@
-//! `GET /events`: what happens on this machine and, on a manager, in its swarm.
+//! `GET /events`: this host's events and, on a manager, the swarm's.
 
 mod filter;
 mod following;
@@ -22,7 +22,7 @@ use crate::filters::Filters;
 use crate::streams;
 use crate::time::rfc3339;
 
-/// How long the managers may take to tell of the past before it is told without them.
+/// How long to wait for the managers' past events before continuing without them.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Which events are asked for.
@@ -59,7 +59,7 @@ impl ReadEvents {
     }
 }
 
-/// What comes of the events.
+/// An item of the event stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum News {
     /// Something happened.
@@ -68,12 +68,12 @@ pub enum News {
     Notice(String),
 }
 
-/// Events, those of the past in order of time. Dropped, nobody reads or sends on.
+/// The event stream, starting with past events in time order. Dropping it cancels the subscription.
 pub type Events = BoxStream<'static, Result<News>>;
 
 impl Engine {
-    /// What happens on this machine and, if it is a manager, to the objects of its swarm. What the managers cannot tell is
-    /// no failure: there is a notice of it.
+    /// This host's events and, on a manager, those of the swarm's objects. If the swarm's are unavailable, the stream
+    /// has a notice instead of failing.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, or the journal cannot be.
@@ -95,7 +95,7 @@ impl Engine {
                 match tokio::time::timeout(PATIENCE, following.past()).await {
                     Ok(Ok(events)) => past.extend(events),
                     Ok(Err(error)) => past.push(missing(&error)),
-                    Err(_) => past.push(News::Notice("the swarm's are told when its managers answer".to_owned())),
+                    Err(_) => past.push(News::Notice("swarm events will follow once the managers respond".to_owned())),
                 }
                 Some(following)
             }
@@ -113,7 +113,7 @@ impl Engine {
         Ok(request.narrowed(stream::iter(past.into_iter().map(Ok)).chain(coming)))
     }
 
-    /// [`Self::events`] for who has no async runtime: an iterator that blocks, and tells of this machine alone.
+    /// The blocking form of [`Self::events`], for callers without an async runtime. Yields only this host's events.
     ///
     /// # Errors
     /// As [`Self::events`].
@@ -213,10 +213,10 @@ impl ReadEvents {
 }
 
 fn missing(error: &Error) -> News {
-    News::Notice(format!("the swarm's are missing: {}", chain_of(error)))
+    News::Notice(format!("swarm events are missing: {}", chain_of(error)))
 }
 
-/// The swarm's events, with a word where they are missing, and on when a manager leads again.
+/// Streams the swarm's events, with a notice for each gap, and resumes when there is a leader again.
 fn to_the_end(following: Following) -> impl Stream<Item = Result<News>> + Send {
     stream::unfold(Some((following, false)), async |state| {
         let (mut following, mut is_told) = state?;

@@ -1,4 +1,5 @@
-//! One task's container. Every call is idempotent: an agent that was restarted goes on where the last one ended.
+//! The controller for one task's container. Every call is idempotent, so a restarted agent resumes where the previous
+//! one stopped.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -23,13 +24,13 @@ use crate::convert::template::Facts;
 use crate::host::hostname;
 use crate::ports::api_protocol;
 
-/// How often a shim is looked after whose end cannot be waited for: one that is killed writes nothing.
+/// How often to poll a shim whose exit cannot be awaited: a killed shim writes nothing.
 const WAIT: Duration = Duration::from_secs(5);
 
 /// How long a task waits in silence for its networks.
 const NETWORK_PATIENCE: Duration = Duration::from_secs(20);
 
-/// How long until a look at what cannot be watched.
+/// The polling interval when the container cannot be watched.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The handle of one task's container.
@@ -39,17 +40,17 @@ pub(super) struct TaskController {
     /// Kept between waits, so that nothing that happens in between is missed.
     watched: tokio::sync::Mutex<Option<Arc<Watched>>>,
     shim: Arc<Mutex<Shim>>,
-    /// Held while the container is made or removed: whoever gives up waiting for the one still meets it at the other.
-    /// True once it is not to be made any more.
+    /// Held while the container is created or removed, so that a removal waits for a creation whose future was dropped.
+    /// True once the container must not be created.
     removed: Arc<Mutex<bool>>,
 }
 
 /// The process of the container's shim.
 #[derive(Clone, Copy, Default)]
 struct Shim {
-    /// At the last look.
+    /// The PID at the last observation.
     seen: Option<i32>,
-    /// Its end was told, and is no news however long the container's state names it.
+    /// The PID whose exit was already reported, even if the container's state still names it.
     ended: Option<i32>,
 }
 
@@ -66,7 +67,7 @@ impl TaskController {
         blocking(self.on_container(work)).await
     }
 
-    /// The same, for whoever has a thread for it.
+    /// Like `with_container`, but returns the closure for the caller to run on a blocking thread.
     fn on_container<T, W>(&self, work: W) -> impl FnOnce() -> Result<T, ExecutorError> + use<T, W>
     where
         W: FnOnce(&Machine, Option<String>) -> Result<T, ExecutorError>,
@@ -90,7 +91,8 @@ impl TaskController {
         }
     }
 
-    /// Runs what comes before a container that runs is stopped. Returns the seconds that it then has to end; `None`: its own.
+    /// Runs the `pre_stop` hooks of a running container. Returns the seconds left for it to exit; `None` means its own
+    /// grace period.
     async fn pre_stop(&self) -> Result<Option<i64>, ExecutorError> {
         let container = &self.task.spec.container;
         if container.pre_stop.is_empty() {
@@ -106,7 +108,8 @@ impl TaskController {
         }
     }
 
-    /// Has the image here, and those that are mounted. The credentials are for the registry of the first alone.
+    /// Pulls the task's image and its mounted images if needed. The credentials are used only for the main image's
+    /// registry.
     async fn have_images(&self, registry_auth: &str) -> Result<(), ExecutorError> {
         let image = &self.task.spec.container.image;
         self.machine.pulls.have(image, registry_auth).await?;

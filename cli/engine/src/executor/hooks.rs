@@ -1,8 +1,8 @@
-//! What a service has to run in its tasks' containers once they have started, and before they are stopped.
+//! Runs a service's `post_start` and `pre_stop` hooks in its tasks' containers.
 //!
-//! Beside the container is written what has become of it, as the agent may be another one by then. **Nothing is run twice**: of
-//! what was under way when an agent ended, nobody knows how it went on. A task whose `post_start` that was has failed, and the
-//! one in its place begins anew; after `pre_stop`, the container is stopped.
+//! Progress is recorded in the container's directory, because the agent may restart. **No hook runs twice**: the
+//! outcome of a hook that was running when the agent exited is unknown. After an interrupted `post_start` the task
+//! fails and its replacement starts over; after an interrupted `pre_stop` the container is stopped.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,24 +19,25 @@ use crate::compose::hooks::run;
 use crate::convert::task_to_container::grace_seconds;
 use crate::error::chain_of;
 
-/// Holds why those of the start have not done well; nothing once they have.
+/// The marker file with the `post_start` failure reason; empty once the hooks have succeeded.
 const POST_START: &str = "post-start";
 
-/// Is there once those of the end were begun.
+/// The marker file that exists once the `pre_stop` hooks have started.
 const PRE_STOP: &str = "pre-stop";
 
-/// A container that ends takes its hooks with it, and is said to have ended only after them: then it is not they that failed.
+/// A container that exits kills its hooks, and its exit is reported only after theirs. This delay keeps the hooks from
+/// being blamed.
 const END_SHOWS: Duration = Duration::from_millis(200);
 
 const INTERRUPTED: &str = "the agent ended while a post_start hook ran";
 
-/// Whether those of the start have yet to do well in the container with this directory.
+/// Whether the `post_start` hooks have yet to succeed in the container with this directory.
 pub(super) fn are_left(directory: &Path, container: &ContainerSpec) -> bool {
     let have_done_well = || fs::metadata(directory.join(POST_START)).is_ok_and(|reason| reason.len() == 0);
     !container.post_start.is_empty() && !have_done_well()
 }
 
-/// Runs those of the start, or says what has become of them.
+/// Runs the `post_start` hooks, or returns their recorded outcome.
 pub(super) async fn post_start(machine: &Machine, id: &str, container: &ContainerSpec) -> Result<(), ExecutorError> {
     let path = machine.directory_of(id).join(POST_START);
     match begin(path.clone(), INTERRUPTED).await? {
@@ -57,14 +58,14 @@ pub(super) async fn post_start(machine: &Machine, id: &str, container: &Containe
     outcome
 }
 
-/// Runs those of the end, of which none keeps the container from being stopped. Returns the seconds of its grace period that
-/// they leave.
+/// Runs the `pre_stop` hooks; none can prevent the stop. Returns the seconds left of the grace period.
 pub(super) async fn pre_stop(machine: &Machine, id: &str, container: &ContainerSpec) -> i64 {
     let grace = grace_seconds(container);
     match begin(machine.directory_of(id).join(PRE_STOP), "").await {
         Ok(Some(_)) => return grace,
         Ok(None) => {}
-        Err(error) => tracing::warn!(container.id = %id, %error, "another agent would run the pre_stop hooks again"),
+        Err(error) => tracing::warn!(container.id = %id, %error, "cannot record the pre_stop hooks; a restarted \
+                         agent would run them again"),
     }
     let since = Instant::now();
     let running = run(&machine.runtime, id, "pre_stop", options(&container.pre_stop));
@@ -76,7 +77,7 @@ pub(super) async fn pre_stop(machine: &Machine, id: &str, container: &ContainerS
     grace.saturating_sub_unsigned(since.elapsed().as_secs()).max(0)
 }
 
-/// Notes that something begins; returns what there was noted before, where it was begun already.
+/// Creates the marker file. Returns its content if it already existed.
 async fn begin(path: PathBuf, text: &'static str) -> Result<Option<String>, ExecutorError> {
     blocking(move || match fs::read_to_string(&path) {
         Ok(noted) => Ok(Some(noted)),

@@ -1,4 +1,4 @@
-//! Images on their way between nodes: what this machine gives the others, and whom it asks for what it needs itself.
+//! Peer-to-peer image distribution: serves this node's images to other nodes, and finds peers to pull from.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -22,11 +22,11 @@ use tokio::time::{Instant, sleep};
 use super::blocking;
 use crate::error::chain_of;
 
-/// In one piece, which with what is said of it fits into one frame.
+/// The chunk size, chosen so that a chunk and its header fit in one frame.
 const PIECE_BYTES: usize = 255 << 10;
-/// So often it is looked whether something has come that somebody waits for.
+/// How often to check whether an awaited blob has arrived.
 const LOOK: Duration = Duration::from_millis(50);
-/// So often he is told that it gets on.
+/// How often a waiting peer is told that the pull is progressing.
 const TELL: Duration = Duration::from_secs(1);
 
 /// The images of this machine, as nodes exchange them. Clones are the same.
@@ -35,15 +35,15 @@ pub(super) struct Sharing(Arc<Shared>);
 
 struct Shared {
     images: ImageStore,
-    /// What the list of images said when it was read last, and which list that was.
+    /// The cached image list, with the edition that it was read from.
     listed: Mutex<Option<(Edition, TellImagesRequest)>>,
     /// Pulls that are under way, by what they pull.
     coming: Mutex<HashMap<Digest, Weak<Coming>>>,
-    /// Whom to ask; nobody, before this node was in a swarm.
+    /// The peers to pull from; `None` until this node has joined a swarm.
     peers: RwLock<Option<Arc<dyn ImagePeers>>>,
 }
 
-/// A pull that is under way, for as long as it is kept. Counts whatever happens to it.
+/// A pull in progress, registered until dropped. Counts its progress events.
 #[derive(Debug, Default)]
 pub(super) struct Coming(AtomicU64);
 
@@ -55,14 +55,14 @@ impl Coming {
 
 impl Progress for Coming {
     fn layer(&self, _: &Digest, event: LayerEvent) {
-        // Whoever waits for this pull is to look elsewhere when it gets no further.
+        // Not progress: peers waiting on a stalled pull should try another source.
         if !matches!(event, LayerEvent::Retrying { .. } | LayerEvent::Waiting) {
             self.note();
         }
     }
 }
 
-/// Another node, as a pull asks it. What comes from there is progress also for those who wait for this node.
+/// Another node as a pull source. Data from it also counts as progress for peers that wait on this node.
 #[derive(Debug)]
 struct Peer {
     peer: Arc<dyn ImagePeer>,
@@ -87,7 +87,7 @@ impl Sharing {
         *self.0.peers.write().unwrap_or_else(PoisonError::into_inner) = Some(peers);
     }
 
-    /// A pull begins: others may wait for what it brings.
+    /// Registers a pull, so that peers can wait for its blobs.
     pub(super) fn begin(&self, image: &Digest) -> Arc<Coming> {
         let mut coming = self.0.coming.lock().unwrap_or_else(PoisonError::into_inner);
         coming.retain(|_, pull| pull.strong_count() > 0);
@@ -113,7 +113,7 @@ impl Sharing {
         (found.peers.into_iter().map(neighbour).collect(), found.unreachable)
     }
 
-    /// The images that are here. This is asked for all the time, and the list is read only when there is another.
+    /// The local images. Called often, so the list is reread only when it has changed.
     fn listed(&self) -> Result<TellImagesRequest, StoreError> {
         // Before it is read: one that is replaced meanwhile is read again.
         let edition = self.0.images.edition();
@@ -135,7 +135,7 @@ impl Sharing {
         Ok(images)
     }
 
-    /// Opens a part of an image. One that was loaded or built here is given its manifest when somebody asks for that.
+    /// Opens a blob of an image. A locally loaded or built image gets its manifest on first request.
     fn open(&self, Wanted { image, digest }: &Wanted) -> Result<Option<File>, StoreError> {
         let images = &self.0.images;
         let file = shared_blob(images, image, digest)?;
@@ -155,7 +155,7 @@ impl Sharing {
         coming.get(image).and_then(Weak::upgrade).map(|pull| pull.0.load(Ordering::Relaxed))
     }
 
-    /// Waits for a part of an image, or for news of it.
+    /// Waits until a blob is available, or its pull has progressed.
     async fn look(&self, wanted: &Wanted, seen: u64) -> Result<Found, ExecutorError> {
         let begun = Instant::now();
         loop {
@@ -181,7 +181,7 @@ fn of_store(error: StoreError) -> ExecutorError {
     ExecutorError::Temporary(chain_of(&error))
 }
 
-/// What others are told of an image that they can only have from here.
+/// How an image that only this node can supply is advertised.
 fn told(OwnImage { tag, digest, platforms, .. }: OwnImage) -> ImagePlaces {
     let platform = |Platform { os, architecture, .. }: Platform| api::Platform { architecture, os };
     ImagePlaces {
@@ -192,7 +192,7 @@ fn told(OwnImage { tag, digest, platforms, .. }: OwnImage) -> ImagePlaces {
     }
 }
 
-/// A part of an image, by their digests.
+/// A blob of an image, by their digests.
 #[derive(Debug, Clone, Copy)]
 struct Wanted {
     image: Digest,
@@ -204,7 +204,7 @@ enum Found {
     Coming(u64),
 }
 
-/// How far a part has been handed on.
+/// The state of a blob transfer to a peer.
 enum Turn {
     /// It is waited for; the pull had come so far.
     Waiting(u64),
@@ -228,7 +228,7 @@ async fn next(sharing: &Sharing, wanted: &Wanted, turn: Turn) -> Option<(Result<
     }
 }
 
-/// The next one, read to where it is sent from; empty at the end.
+/// Reads the next chunk directly into its send buffer; empty at the end.
 fn piece_of(file: &File) -> Result<Bytes, ExecutorError> {
     let mut piece = Vec::with_capacity(PIECE_BYTES);
     let read = file.take(PIECE_BYTES as u64).read_to_end(&mut piece);
@@ -240,12 +240,17 @@ impl ImageShelf for Sharing {
     async fn images(&self) -> TellImagesRequest {
         let sharing = self.clone();
         let known = blocking(move || sharing.listed().map_err(of_store));
-        known.await.inspect_err(|error| tracing::warn!(%error, "the other nodes get no images")).unwrap_or_default()
+        known
+            .await
+            .inspect_err(
+                |error| tracing::warn!(%error, "cannot list local images; they are not offered to other nodes"),
+            )
+            .unwrap_or_default()
     }
 
     fn part(&self, image: &str, digest: &str) -> BoxStream<'static, Result<Bytes, ExecutorError>> {
         let (Ok(image), Ok(digest)) = (image.parse(), digest.parse()) else {
-            let reason = format!("{image} or {digest} is no digest");
+            let reason = format!("{image} or {digest} is not a valid digest");
             return stream::iter([Err(ExecutorError::Fatal(reason))]).boxed();
         };
         let (sharing, wanted) = (self.clone(), Wanted { image, digest });

@@ -1,5 +1,5 @@
-//! Work of which there is much at once: tasks come by the dozen. With a thread each, they would only keep each other from the
-//! processors and the locks, and the first would run no sooner than the last.
+//! A concurrency limiter for blocking task operations. Tasks arrive by the dozen; with a thread each, they would
+//! contend for CPUs and locks, and the first would start no sooner than the last.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -9,10 +9,11 @@ use tokio::sync::Semaphore;
 
 use super::blocking;
 
-/// What takes longer waits for something else than a processor, a volume's server say, and holds up nobody any more.
+/// Work that takes longer is waiting for something other than a CPU, such as a volume's server, and releases its
+/// permit.
 const TURN: Duration = Duration::from_millis(500);
 
-/// So many at a time, in the order in which they come.
+/// Runs a limited number of operations at a time, in FIFO order.
 pub(super) struct Turns(Semaphore);
 
 impl Turns {
@@ -20,12 +21,12 @@ impl Turns {
         Self(Semaphore::new(at_a_time))
     }
 
-    /// As [`blocking`], when it is its turn.
+    /// Like [`blocking`], once a permit is available.
     pub(super) async fn take<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
     ) -> Result<T, ExecutorError> {
-        // Nobody closes it.
+        // The semaphore is never closed.
         let place = self.0.acquire().await.ok();
         let mut work = pin!(blocking(work));
         let in_time = tokio::time::timeout(TURN, work.as_mut()).await;

@@ -1,5 +1,5 @@
-//! Programs and single containers of this machine that have a port which the swarm publishes, or may: they keep it, and the managers
-//! know.
+//! Detects port conflicts between the swarm's published ports and local processes or standalone containers. The local
+//! user keeps the port, and the managers are informed.
 
 use std::collections::BTreeSet;
 
@@ -14,15 +14,15 @@ use crate::ports::api_protocol;
 /// A port, at whatever address.
 pub(super) type Port = (PortProtocol, u16);
 
-/// Above are the ports of clients, which come and go (`net.ipv4.ip_local_port_range`).
+/// Higher ports are ephemeral client ports (`net.ipv4.ip_local_port_range`).
 const SERVERS_MAX: u16 = 32767;
-/// Over UDP, who asks for names does so from any port above.
+/// DNS clients use any UDP port above this.
 const UDP_SERVERS_MAX: u16 = 1023;
-/// So many are told, for every manager keeps them.
+/// The number of ports reported is limited because every manager stores them.
 const TOLD_MAX: usize = 200;
 
-/// Takes the ports of the routing mesh. Where a program listens for others, the port is left to it, and out of the intent.
-/// Returns the ports of programs that hear only this machine, and now nobody.
+/// Reserves the routing mesh's ports. A port on which a process listens for remote clients is left to it and removed
+/// from the intent. Returns the ports of processes that listen only on loopback, which now get no traffic.
 pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let before = {
         let mut known = machine.networks();
@@ -30,7 +30,7 @@ pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Por
         known.settled.replace(intent.clone()).filter(|_| known.listened.is_empty())
     };
     let taken = take(&mut machine.ports(), intent, before.as_ref());
-    // One that is published there alone would have the very clients of a program that hears only this machine.
+    // A port published only on loopback would take exactly the clients of a process that listens only there.
     let at_home = taken.iter().filter(|(address, ..)| address.is_loopback());
     let at_home: BTreeSet<Port> = at_home.map(|(_, port, protocol)| (*protocol, *port)).collect();
     let mut taken: BTreeSet<Port> = taken.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
@@ -43,7 +43,8 @@ pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Por
     leave_out(intent, &listened);
     let known = std::mem::replace(&mut machine.networks().listened, listened.clone());
     for (protocol, port) in listened.difference(&known) {
-        tracing::warn!(port, %protocol, "a program of this node listens on a published port, and keeps it: no service is there");
+        tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
+                         not reachable there");
     }
     others
 }
@@ -70,7 +71,7 @@ fn leave_out(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
     }
 }
 
-/// Where programs of this machine listen for others, as far as the managers have to know.
+/// The ports on which local processes listen for remote clients, as far as the managers need them.
 pub(super) fn told(machine: &Machine) -> Vec<ListenedPort> {
     let (own, singles) = (of_containers(machine), of_singles(machine));
     let mut told = {
@@ -91,14 +92,14 @@ pub(super) fn told(machine: &Machine) -> Vec<ListenedPort> {
     told.into_iter().map(port).collect()
 }
 
-/// Whether single containers have other ports than the managers were told.
+/// Whether the ports of standalone containers have changed since the last report.
 pub(super) fn has_news(machine: &Machine) -> bool {
     let singles = of_singles(machine);
     machine.networks().of_singles != singles
 }
 
-/// Ports at which others reach containers that are no tasks, but for those that are given out by chance. Of the tasks' ports the
-/// managers know more than this machine.
+/// The externally reachable ports of standalone containers, except ephemeral ones. The managers already know the tasks'
+/// ports.
 fn of_singles(machine: &Machine) -> BTreeSet<Port> {
     let mut sandboxes = machine.runtime.net().sandboxes().unwrap_or_default();
     sandboxes.retain(|sandbox| !sandbox.ports.is_empty());
@@ -108,14 +109,14 @@ fn of_singles(machine: &Machine) -> BTreeSet<Port> {
         let of_tasks: BTreeSet<&str> = known.iter().flat_map(|known| known.values()).map(String::as_str).collect();
         sandboxes.retain(|sandbox| !of_tasks.contains(sandbox.id.as_str()));
     }
-    // Its end is told before its network is gone.
+    // A container's exit is reported before its network is torn down.
     sandboxes.retain(|it| machine.runtime.record(it.id.as_str()).is_ok_and(|(_, state)| state.status.is_active()));
     let ports = sandboxes.iter().flat_map(|sandbox| &sandbox.ports);
     let lasting = ports.filter(|port| !port.host_ip.is_loopback() && port.host_port <= SERVERS_MAX);
     lasting.map(|port| (port.protocol, port.host_port)).collect()
 }
 
-/// Ports that containers of this machine have: of UDP, who holds one looks as if he listened.
+/// The ports of local containers. A socket that only reserves a UDP port looks like a listener.
 fn of_containers(machine: &Machine) -> BTreeSet<Port> {
     let sandboxes = machine.runtime.net().sandboxes().unwrap_or_default();
     sandboxes.iter().flat_map(|sandbox| &sandbox.ports).map(|port| (port.protocol, port.host_port)).collect()

@@ -1,4 +1,4 @@
-//! Where the log names the task for which something is done.
+//! Tests that log lines name the task they concern.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::{Arc, LazyLock, Mutex};

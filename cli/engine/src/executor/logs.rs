@@ -1,4 +1,4 @@
-//! A task's output, as the cluster has it.
+//! Streams a task's container logs in the cluster's format.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! This machine, as the swarm's agent drives it: `cluster`'s [`Executor`] over `runtime`, `net` and `image`.
+//! The swarm agent's executor for this host: implements `cluster`'s [`Executor`] on top of `runtime`, `net` and
+//! `image`.
 //!
-//! Everything that touches the machine blocks and runs on tokio's blocking threads. Nothing here forks: containers
-//! are started by re-executing this program as their shim, just as `skep start` does, so that they never depend on
-//! the agent's life.
+//! All host operations block and run on tokio's blocking threads. Nothing here forks: containers are started by
+//! re-executing this binary as their shim, as `skep start` does, so they outlive the agent.
 
 mod controller;
 mod hooks;
@@ -55,19 +55,20 @@ use crate::error::chain_of;
 use crate::host::{hostname, load_balancer, memory_bytes};
 use crate::networks::VXLAN_OPTION;
 
-/// So many named devices are told of a machine, for every manager keeps them: more than any has.
+/// The maximum number of named devices reported for a host, since every manager stores them. No real host has that
+/// many.
 const DEVICES_MAX: usize = 1000;
 
 /// So many containers are removed at once.
 const REMOVALS: usize = 16;
 
-/// So many containers are made or started at once for each processor: they wait for the disk and the kernel, too.
+/// Concurrent container creations and starts per CPU; they also wait for the disk and the kernel.
 const STARTS_EACH: usize = 4;
 
-/// So many are looked at at once.
+/// Concurrent container observations.
 const LOOKS: usize = 4;
 
-/// So many networks that are assigned no more are remembered as lacking.
+/// How many failures of networks that are no longer assigned are remembered.
 const LACKED_MAX: usize = 32;
 
 /// One machine.
@@ -79,29 +80,29 @@ pub(crate) struct NodeExecutor {
 /// What all controllers share.
 struct Machine {
     runtime: Runtime,
-    /// The containers of tasks, by task, once somebody has asked. Nobody else makes any.
+    /// Container IDs by task, loaded on first use. Only the executor creates task containers.
     containers: Mutex<Option<HashMap<TaskId, String>>>,
     /// The networks assigned to this node.
     networks: Mutex<Networks>,
-    /// Who is on them.
+    /// The endpoints and services on those networks.
     residents: Mutex<network::Residents>,
     /// The ports of the routing mesh.
     ports: Mutex<HeldPorts>,
-    /// Single containers have come or gone, and their ports with them.
+    /// Notified when standalone containers, and so their ports, are added or removed.
     stirred: Arc<Notify>,
-    /// Wakes those who wait for containers to change.
+    /// Wakes tasks that wait for container changes.
     watcher: watch::Watcher,
-    /// For who makes or starts a container.
+    /// Limits concurrent creations and starts.
     starts: Turns,
-    /// For who removes one.
+    /// Limits concurrent removals.
     removals: Turns,
-    /// For who only looks at one.
+    /// Limits concurrent observations.
     looks: Turns,
     /// The images of tasks.
     pulls: pulls::Pulls,
-    /// What it says of itself before anything that is on disk.
+    /// Advertised settings that override the stored ones.
     advertised: Advertised,
-    /// Whether it was tried if datagrams reach other nodes.
+    /// Whether the checksum probe to other nodes has been run.
     tried: Arc<AtomicBool>,
     /// The node has left the swarm.
     left: RwLock<bool>,
@@ -110,22 +111,22 @@ struct Machine {
 /// The networks assigned to this node, by id.
 #[derive(Debug, Default)]
 struct Networks {
-    /// Those that are here.
+    /// Networks that are set up on this node.
     here: HashMap<NetworkId, Assigned>,
-    /// Those that cannot be, and why.
+    /// Networks that failed permanently, with the reason.
     refused: HashMap<NetworkId, String>,
     /// Those that could not be made when that was tried last, and why.
     failed: HashMap<NetworkId, String>,
     /// Those that are here without one of their services or endpoints, and why.
     incomplete: HashMap<NetworkId, String>,
-    /// Those that could not be here when they were assigned last, and why. Their tasks end by that, and with them the
-    /// assignment, before the managers are told.
+    /// Networks that failed when they were last assigned, with the reason. The failure ends their tasks, and so the
+    /// assignment, before the managers get the report.
     lacked: Vec<(NetworkId, String)>,
     /// Why the data plane as a whole could not be made when that was tried last.
     error: Option<String>,
-    /// VXLAN identifiers that somebody else had when that was tried last.
+    /// VXLAN IDs that were already in use at the last attempt.
     clashing: BTreeSet<u32>,
-    /// Those of which the managers were told.
+    /// VXLAN IDs that were reported to the managers as taken.
     taken: BTreeSet<u32>,
     /// For which the mesh's ports were taken last.
     settled: Option<NodeIntent>,
@@ -135,31 +136,33 @@ struct Networks {
     displaced: BTreeSet<listeners::Port>,
     /// The ports of single containers, as the managers were told last.
     of_singles: BTreeSet<listeners::Port>,
-    /// When it was looked last whether all containers have their namespaces.
+    /// When the containers' namespaces were last checked.
     looked: Option<Instant>,
 }
 
 impl Networks {
-    /// The VXLAN identifiers that no network should have here. What the managers were told once stays, or they would give it
-    /// out again.
+    /// The VXLAN IDs that are unavailable on this node. Once reported, an ID stays listed, or the managers would
+    /// allocate it again.
     fn taken_vnis(&mut self) -> Vec<u32> {
         self.taken.extend(&self.clashing);
         self.taken.iter().copied().collect()
     }
 
-    /// The networks that are assigned and not as they should be: what is left out of the plan, no look at the kernel misses.
+    /// Findings for assigned networks that are failed or incomplete. A kernel check cannot detect what was left out of
+    /// the plan.
     fn findings(&self) -> Vec<Finding> {
         let lacking: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
         let finding = |(id, reason)| {
             Finding::new(
-                format!("network {id} is not carried as the swarm has it: {reason}"),
-                format!("change or remove what is named; `skep network inspect {id}` tells which nodes are concerned"),
+                format!("network {id} is not set up as the swarm specifies: {reason}"),
+                format!("change or remove the cause named above; `skep network inspect {id}` lists the affected nodes"),
             )
         };
         lacking.into_iter().map(finding).collect()
     }
 
-    /// For each of these, why no single container is to join it. One that the managers give another identifier mends itself.
+    /// For each network, why standalone containers cannot join it. A VXLAN ID conflict is not reported if the managers
+    /// will resolve it.
     fn outcomes(&self, wanted: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
         let outcome = |network: &AssignedNetwork| {
             let mends = self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
@@ -169,8 +172,8 @@ impl Networks {
         wanted.iter().map(outcome).collect()
     }
 
-    /// Notes which networks are lacking, and why the data plane as a whole could not be made, if it could not. What was
-    /// there is there still.
+    /// Records which networks are missing, and the error of the data plane as a whole, if any. Networks that were
+    /// already set up remain.
     fn note(&mut self, wanted: &[AssignedNetwork], error: Option<String>) {
         if let Some(reason) = &error {
             let missing = wanted.iter().filter(|network| !self.here.contains_key(&network.id));
@@ -181,15 +184,15 @@ impl Networks {
         let is_decided =
             |id: &NetworkId| wanted.iter().any(|network| network.id == *id) || lacking.iter().any(|(of, _)| *of == id);
         self.lacked.retain(|(id, _)| !is_decided(id));
-        // Nobody says which of them the swarm has no more.
+        // Bounded, because the node is not told when the swarm removes a network.
         self.lacked.drain(..self.lacked.len().saturating_sub(LACKED_MAX));
         self.lacked.extend(lacking.into_iter().map(|(id, reason)| (id.clone(), reason.clone())));
     }
 }
 
 impl NodeExecutor {
-    /// The machine of a runtime; `registries` says anew for each pull how registries are to be asked, `advertised` what
-    /// it says of itself.
+    /// Creates the executor. `registries` supplies the registry settings for each pull; `advertised` is what the host
+    /// advertises.
     ///
     /// # Errors
     /// When the kernel has no inotify instance left.
@@ -225,7 +228,7 @@ impl NodeExecutor {
         Arc::clone(&self.machine.stirred)
     }
 
-    /// What it has pulled, and goes on to.
+    /// The pull metrics, which keep updating.
     pub(crate) fn pulled(&self) -> Pulled {
         self.machine.pulls.pulled()
     }
@@ -249,16 +252,15 @@ impl Machine {
         self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sees to it, beside all else, that datagrams reach other nodes through the tunnels. Once one of them has answered, that is
-    /// known for as long as the agent lives.
+    /// Probes in the background that datagrams reach other nodes through the tunnels. Once a node has answered, the
+    /// probe is not repeated until the agent restarts.
     fn try_checksums(&self) {
         if self.tried.swap(true, Ordering::Relaxed) {
             return;
         }
         let (net, tried) = (self.runtime.net().clone(), Arc::clone(&self.tried));
         let work = move || {
-            let has_answer =
-                net.try_checksums().inspect_err(|error| tracing::debug!(%error, "checksums are not tried"));
+            let has_answer = net.try_checksums().inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
             tried.store(has_answer.unwrap_or(false), Ordering::Relaxed);
         };
         if std::thread::Builder::new().name("checksums".to_owned()).spawn(work).is_err() {
@@ -270,8 +272,8 @@ impl Machine {
         self.networks().here.get(network).cloned()
     }
 
-    /// Makes something for the swarm. What was begun goes on when nobody waits for it any more: whoever clears the machine
-    /// waits for it, and nothing is begun after him.
+    /// Runs `work` that creates swarm resources, unless the node has left. Started work continues even if its future is
+    /// dropped; `leave` waits for it, and nothing starts afterwards.
     fn making<T>(&self, work: impl FnOnce() -> Result<T, ExecutorError>) -> Result<T, ExecutorError> {
         let left = self.left.read().unwrap_or_else(PoisonError::into_inner);
         match *left {
@@ -284,7 +286,7 @@ impl Machine {
     fn containers(&self) -> Result<MutexGuard<'_, Option<HashMap<TaskId, String>>>, ExecutorError> {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
         if containers.is_none() {
-            // By their labels: somebody may have renamed them.
+            // Found by label, since containers can be renamed.
             let found = self.runtime.labelled(TASK_LABEL).map_err(of_runtime)?;
             *containers = Some(found.into_iter().map(|(task, id)| (task.into(), id)).collect());
         }
@@ -334,7 +336,7 @@ fn of_net(error: skep_net::Error) -> ExecutorError {
     }
 }
 
-/// Runs what blocks for a moment aside, in the span of who asks: the log then names the task there, too.
+/// Runs short blocking work on the blocking pool, in the caller's span, so that its log lines name the task.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
 ) -> Result<T, ExecutorError> {
@@ -345,15 +347,15 @@ async fn blocking<T: Send + 'static>(
     }
 }
 
-/// The same for what may take as long as a container likes: a thread more costs less than keeping others from the runtime's,
-/// of which there are so many and no more.
+/// Like [`blocking`], on a dedicated thread, for work that can take as long as a container likes. That is cheaper than
+/// occupying the runtime's limited pool.
 async fn waiting<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
 ) -> Result<T, ExecutorError> {
     let span = tracing::Span::current();
     let (done, outcome) = tokio::sync::oneshot::channel();
     let begun = std::thread::Builder::new().name("waiting".to_owned()).spawn(move || done.send(span.in_scope(work)));
-    begun.map_err(|error| ExecutorError::Temporary(format!("no thread is left: {error}")))?;
+    begun.map_err(|error| ExecutorError::Temporary(format!("cannot start a thread: {error}")))?;
     let interrupted = |_| ExecutorError::Temporary("the work on this machine was interrupted".to_owned());
     outcome.await.map_err(interrupted)?
 }

@@ -1,4 +1,4 @@
-//! From what the managers assign to this node to `net`'s intent.
+//! Converts the managers' network assignments to a `net` node intent, and applies it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -22,7 +22,7 @@ use crate::ports::net_protocol;
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// In a second.
 const NANOSECONDS: i64 = 1_000_000_000;
-/// The namespaces of all containers are looked for no more often: a change is to cost what it changes.
+/// The minimum interval between checks of all containers' namespaces, so that a change costs only what it changes.
 const LOOKS_APART: Duration = Duration::from_secs(5);
 
 /// Makes the data plane as it is assigned.
@@ -44,7 +44,8 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
     }
     let report = machine.runtime.net().apply_node(&intent).map_err(of_net)?;
     for (protocol, port) in deaf.iter().filter(|_| report.operations > 0) {
-        tracing::warn!(port, %protocol, "a program of this node has a port that leads to a service: it hears nothing");
+        tracing::warn!(port, %protocol, "a process on this node listens on a port that is forwarded to a service, \
+                         and will receive no traffic");
     }
     let (mut failed, mut troubles, mut clashing) = (HashMap::new(), Vec::new(), BTreeSet::new());
     for failure in report.failures {
@@ -79,14 +80,14 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
             Networks { here, refused, failed: failed.clone(), incomplete, error: None, clashing, displaced, ..before };
         failed.into_iter().collect()
     };
-    // Told when something changed, not every time that somebody else's task does.
+    // Logged only when something changed, not for every change to an unrelated task.
     for taken in report.displaced.iter().filter(|_| report.operations > 0) {
         tracing::warn!(
             port = taken.port,
             protocol = %taken.protocol,
             service.name = taken.service,
             container.name = taken.container,
-            "a published port of the service leads to the container on this node, which had it first"
+            "a published port of the service is forwarded to a container on this node, which was using it first"
         );
     }
     if report.operations > 0 {
@@ -94,7 +95,7 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
     } else {
         machine.try_checksums();
     }
-    // All of them: by the words it is known whether only the same as before is in the way.
+    // Include all of them: the text is compared to detect that the errors are unchanged.
     let trouble = (!troubles.is_empty()).then(|| troubles.join("; "));
     Ok(Configured { missing, trouble, changes: report.operations })
 }
@@ -118,7 +119,7 @@ pub(super) fn report(machine: &Machine) -> NetworkReport {
     NetworkReport { listened, failures }
 }
 
-/// Has this machine's part of the swarm's networks that are no overlays, and of no others. Returns why some cannot be.
+/// Creates and removes this host's part of the swarm's non-overlay networks. Returns the reasons for those that failed.
 pub(super) fn make_own(net: &Net, assigned: &[AssignedNetwork]) -> HashMap<model::NetworkId, String> {
     let own: Vec<&AssignedNetwork> = assigned.iter().filter(|network| !network.driver.is_empty()).collect();
     let present = net.networks().list().unwrap_or_default();
@@ -127,7 +128,7 @@ pub(super) fn make_own(net: &Net, assigned: &[AssignedNetwork]) -> HashMap<model
         if !own.iter().any(|network| network.id.as_str() == gone.id.as_str())
             && let Err(error) = net.remove_network(gone.id.as_str())
         {
-            tracing::debug!(network.id = %gone.id, %error, "a network of the swarm's is still here");
+            tracing::debug!(network.id = %gone.id, %error, "cannot remove an unassigned swarm network yet");
         }
     }
     let missing = own.into_iter().filter(|own| !present.iter().any(|network| network.id.as_str() == own.id.as_str()));
@@ -148,7 +149,7 @@ pub(super) fn make_own(net: &Net, assigned: &[AssignedNetwork]) -> HashMap<model
     missing.filter_map(|network| Some((network.id.clone(), make(network).err()?))).collect()
 }
 
-/// Where this node is entered for these services of the intent.
+/// The host addresses and ports on which the routing mesh accepts traffic for these services.
 pub(super) fn mesh_ports<'a>(
     intent: &NodeIntent,
     services: impl IntoIterator<Item = &'a Arc<ServiceIntent>>,
@@ -167,7 +168,7 @@ pub(super) fn mesh_ports<'a>(
 }
 
 fn bad(what: &str, value: &str) -> ExecutorError {
-    ExecutorError::Fatal(format!("the managers assigned {what} {value:?}, which is not one"))
+    ExecutorError::Fatal(format!("the managers assigned {what} {value:?}, which is invalid"))
 }
 
 fn address(text: &str) -> Result<Ipv4Addr, ExecutorError> {
@@ -178,8 +179,8 @@ fn network_id(text: &str) -> Result<NetworkId, ExecutorError> {
     NetworkId::new(text).map_err(of_net)
 }
 
-/// The intent, and the networks that cannot be in it, by id, with the reason: one that makes no sense must not stand
-/// in the way of the others. Which containers are this node's needs not be told: they connect by themselves.
+/// Builds the intent, and returns the networks left out of it with the reason: an invalid one must not block the
+/// others. Local containers are not listed; they connect by themselves.
 fn intent(
     network: &NodeNetwork,
     known: &mut Residents,
@@ -205,7 +206,8 @@ fn intent(
     Ok((intent, refused))
 }
 
-/// Who was on the networks the last time, as assigned and as read: of thousands, few are others the next.
+/// The last assigned endpoints and services with their parsed form, so that only the few changed ones among thousands
+/// are parsed again.
 #[derive(Default)]
 pub(super) struct Residents {
     endpoints: (KeyedSet<NetworkEndpoint>, Endpoints),
@@ -502,7 +504,7 @@ mod tests {
         let refused = [("lost".into(), "no such settings".to_owned())].into();
         let mut known = Networks { refused, ..Networks::default() };
         known.note(&assigned("lost"), None);
-        assert!(known.findings()[0].problem.ends_with("as the swarm has it: no such settings"));
+        assert!(known.findings()[0].problem.ends_with("as the swarm specifies: no such settings"));
         known.refused.clear();
         assert_eq!(known.findings(), []);
         known.note(&[], None);

@@ -1,4 +1,4 @@
-//! Tasks of one image, against a registry that counts what it is asked.
+//! Tests of pulls by tasks that share an image, against a registry that counts requests.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;

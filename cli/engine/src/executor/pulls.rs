@@ -1,9 +1,9 @@
-//! The images of tasks: one look-up at a registry for all tasks that want the same image at the same time, and one
-//! that failed is remembered for a while, so that many tasks do not wait for a registry that is away one by one.
+//! Pulls images for tasks. Concurrent pulls of one image share a single registry request, and a failure is cached
+//! briefly, so that tasks do not each wait for an unreachable registry.
 //!
-//! Used by the controllers. What is pinned to a digest and here is never looked up, and asked of other nodes before the
-//! registry where it is not; what else is here is looked up for a newer one, and used as it is when the registry does not
-//! answer. What is given by its id is here or nowhere.
+//! An image pinned by digest is used if it is local, and otherwise fetched from peers before the registry. Any other
+//! local image is checked for a newer version, and used as is if the registry does not respond. An image given by ID
+//! must be local.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -31,17 +31,17 @@ use crate::images;
 /// How to pull, read anew for each pull: what an administrator wrote into `registries.conf` counts from then on.
 pub type Registries = Box<dyn Fn() -> Result<PullOptions, PullError> + Send + Sync>;
 
-/// Tasks are started before the disk is kept busy with their images.
+/// The delay before pulled images are synced to disk, so that tasks start first.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
-/// How long the failure of a look-up answers for the registry: longer than the tasks of one service need to come, and
-/// short enough that a registry which is there again is soon asked.
+/// How long a failed pull is cached: long enough for all tasks of a service to arrive, and short enough to notice soon
+/// that the registry is back.
 const FAILURE_REMEMBERED: Duration = Duration::from_secs(10);
 
-/// Upper bounds in seconds, by which it is told how long pulls take: a large image may take minutes.
+/// Histogram buckets for pull durations, in seconds. A large image may take minutes.
 const PULL_TIMES: [f64; 10] = [0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 180.0, 600.0];
 
-/// What a look-up is of: an image, asked for as somebody.
+/// Identifies a pull by image and credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Key {
     image: String,
@@ -91,7 +91,7 @@ impl From<Refusal> for ExecutorError {
     }
 }
 
-/// How pulls went, for who scrapes the agent. Clones count together.
+/// Pull metrics. Clones share the counters.
 #[derive(Debug, Clone)]
 pub(crate) struct Pulled {
     took: Histogram,
@@ -105,11 +105,11 @@ impl Default for Pulled {
 }
 
 impl Pulled {
-    /// Has it told.
+    /// Registers the metrics.
     pub(crate) fn register(&self, registry: &mut Registry) {
-        let took = "How long it takes to have the image of a task here";
+        let took = "Time taken to pull the image of a task";
         registry.register("skep_image_pull_seconds", took, self.took.clone());
-        let failures = "Images of tasks that could not be had";
+        let failures = "Task images that could not be pulled";
         registry.register("skep_image_pull_failures", failures, self.failures.clone());
     }
 }
@@ -120,7 +120,7 @@ pub(super) struct Pulls {
     registries: Registries,
     look_ups: Mutex<HashMap<Key, LookUps>>,
     pulled: Pulled,
-    /// Whether somebody is going to see to it that a power cut takes nothing away.
+    /// Whether a sync to disk is scheduled.
     settling: Arc<AtomicBool>,
     /// What nodes have of each other's images.
     pub(super) sharing: Sharing,
@@ -137,7 +137,7 @@ impl Pulls {
         pulls
     }
 
-    /// Has the images that are here by now survive a power cut, beside all else.
+    /// Schedules a background sync, so that the current images survive a power cut.
     fn settle_soon(&self) {
         if self.settling.swap(true, Ordering::Relaxed) {
             return;
@@ -147,7 +147,7 @@ impl Pulls {
             thread::sleep(SETTLED_AFTER);
             settling.store(false, Ordering::Relaxed);
             if let Err(error) = images.settle() {
-                tracing::warn!(error = chain_of(&error), "a power cut could still take images away");
+                tracing::warn!(error = chain_of(&error), "cannot sync images to disk; a power cut could lose them");
             }
         };
         if thread::Builder::new().name("settling".to_owned()).spawn(work).is_err() {
@@ -155,7 +155,7 @@ impl Pulls {
         }
     }
 
-    /// Has an image here; `registry_auth` is the `X-Registry-Auth` header that came with the task, or empty.
+    /// Ensures that an image is local. `registry_auth` is the task's `X-Registry-Auth` header, or empty.
     ///
     /// # Errors
     /// The image is neither here nor delivered: `Temporary` where asking again later may help.
@@ -212,7 +212,7 @@ impl Pulls {
         blocking(move || Ok(images.resolve(&image).is_ok())).await
     }
 
-    /// Whether the very image that is meant was loaded here, too: then nobody has called it by its digest yet.
+    /// Whether the same image was loaded here under its tag, and has not been referred to by digest yet.
     async fn is_here_by_tag(&self, reference: &Reference) -> Result<bool, ExecutorError> {
         let (images, reference) = (self.runtime.images().clone(), reference.clone());
         blocking(move || {
@@ -225,7 +225,7 @@ impl Pulls {
 
     fn look_ups_of(&self, image: &str, registry_auth: &str) -> LookUps {
         let mut look_ups = self.look_ups.lock().unwrap_or_else(PoisonError::into_inner);
-        // Those that nobody waits for and that say nothing any more.
+        // Drop entries that have no waiters and no cached failure.
         look_ups.retain(|_, known| {
             Arc::strong_count(known) > 1
                 || known.try_lock().map_or(true, |last| last.as_ref().is_some_and(LookUp::is_remembered))
@@ -277,8 +277,8 @@ impl Pulls {
 }
 
 impl LookUp {
-    /// What it answers to who asked then: success only to those who came before it ended, because the tag may have
-    /// been moved since; failure as long as it is remembered.
+    /// The outcome for a request made at `asked`. A success applies only to requests made before it ended, since the
+    /// tag may have moved; a failure applies while it is cached.
     fn answer_for(&self, asked: Instant) -> Option<Result<(), Refusal>> {
         (asked <= self.ended || self.is_remembered()).then(|| self.outcome.clone())
     }

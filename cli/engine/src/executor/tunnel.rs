@@ -1,4 +1,4 @@
-//! Ways into a task's container for somebody at a manager.
+//! The node's end of a tunnel from a manager into a task's container: exec, attach, port forwarding and file copy.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -42,7 +42,7 @@ pub(super) async fn open(machine: &Arc<Machine>, task: &Arc<Task>, end: &TunnelE
                 let placement = if within { Placement::Within } else { Placement::Onto };
                 machine.runtime.copy_in(&id, &path, placement, Owner::OfArchive, &mut socket)
             }),
-            TunnelEnd::Examination { .. } => Err(refusal("a node is examined, not a task", 1)),
+            TunnelEnd::Examination { .. } => Err(refusal("diagnostics apply to a node, not to a task", 1)),
         })
     });
     let way = opened.await.map_err(|error| refusal(&error.to_string(), 1))??;
@@ -54,7 +54,7 @@ enum Way {
     Session(Box<Session>),
     Port(TcpStream),
     Copy(StdUnixStream, Copying),
-    /// The program runs alone.
+    /// A detached exec, which has no stream.
     Nothing,
 }
 
@@ -98,11 +98,11 @@ fn copying(work: impl FnOnce(StdUnixStream) -> skep_runtime::Result<()> + Send +
     let (done, copied) = oneshot::channel();
     // Without its socket's other end, it comes to an end by itself.
     let begun = std::thread::Builder::new().name("copying".to_owned()).spawn(move || done.send(work(far)));
-    begun.map_err(|error| refusal(&format!("no thread is left: {error}"), 1))?;
+    begun.map_err(|error| refusal(&format!("cannot start a thread: {error}"), 1))?;
     Ok(Way::Copy(near, copied))
 }
 
-/// An archive on its way. Where the copy failed, its end is the reason.
+/// An archive stream. If the copy failed, it ends with that error.
 struct CopyStream {
     socket: tokio::net::UnixStream,
     /// `None` once its end is known.

@@ -1,6 +1,7 @@
 //! Waiting for containers' state files to change, with one inotify(7) instance for all of them, and for their shims to end.
 //!
-//! Used by the controllers. What is seen is a hint; who waits looks for itself, and never waits for ever.
+//! Used by the controllers. A notification is only a hint: the waiter checks the state itself, and never waits without
+//! a timeout.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,7 +30,7 @@ pub(super) struct Watcher {
 
 struct Shared {
     inotify: OwnedFd,
-    /// Who waits, by watch descriptor; many may wait for one directory.
+    /// Waiters by watch descriptor; several may share one directory.
     waiting: Mutex<HashMap<i32, Weak<Notify>>>,
 }
 
@@ -70,7 +71,7 @@ impl Watched {
 impl Drop for Watched {
     fn drop(&mut self) {
         let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        // Somebody else may watch the same directory.
+        // Another waiter may be watching the same directory.
         if Arc::strong_count(&self.notify) == 1 {
             waiting.remove(&self.descriptor);
             inotify::remove_watch(&self.shared.inotify, self.descriptor).ok();
@@ -98,7 +99,7 @@ fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let read = move || {
         while shared.strong_count() > 0 {
             let mut ready = [PollFd::new(inotify.as_fd(), PollFlags::POLLIN)];
-            // Interrupted or out of time: whether anybody still waits is looked at again.
+            // Interrupted or timed out: check again whether the watcher still exists.
             if !matches!(poll(&mut ready, PollTimeout::from(PATIENCE_MS)), Ok(1..)) {
                 continue;
             }
@@ -108,7 +109,7 @@ fn start(shared: &Arc<Shared>) -> io::Result<()> {
             while let Ok(event) = events.next() {
                 let waiting = shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                 if let Some(notify) = waiting.get(&event.wd()).and_then(Weak::upgrade) {
-                    // Kept for one who looks only later.
+                    // `notify_one` stores the notification for a waiter that arrives later.
                     notify.notify_one();
                 }
             }

@@ -1,4 +1,4 @@
-//! `GET /images/get` and `POST /images/load`: images into an archive, and out of one.
+//! `GET /images/get` and `POST /images/load`: saves images to a tar archive and loads them from one.
 
 use std::io::{Read, Write};
 
@@ -51,7 +51,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Takes the images of an archive; `progress` hears of every layer. Blocks.
+    /// Loads the images of an archive and reports each layer to `progress`. Blocks.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for what is no archive of images, or a damaged one.

@@ -1,10 +1,10 @@
-//! `POST /build`: an image from a Dockerfile.
+//! `POST /build`: builds an image from a Dockerfile with buildah.
 //!
-//! The images that the Dockerfile stands on are taken from here where they are here, as docker does.
+//! As in Docker, base images come from the local store if they are there.
 //!
-//! The work is buildah's, the only program that skep hands any to; the containers of its steps are skep's again. Each build has
-//! a directory of its own, of which nothing is left once its image is here; what a killed build leaves, the next one removes.
-//! Layers stay for the next build.
+//! buildah is the only external program that skep delegates work to; it runs the build steps in skep's containers. Each
+//! build has its own directory, removed once the image is loaded. The next build removes what a killed build left.
+//! Layers are cached for later builds.
 
 mod cache;
 mod cancel;
@@ -36,7 +36,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 
 const BUILDAH: &str = "buildah";
-/// What buildah is told of docker's flags: those that it has by the same names, and with the same meaning.
+/// The Docker flags that are passed to buildah, where they have the same name and meaning.
 const OPTIONS: [&str; 23] = [
     "add-host",
     "build-arg",
@@ -148,12 +148,12 @@ struct Place {
 }
 
 impl Place {
-    /// Makes one, and removes those of builds that are no more.
+    /// Creates a build directory and removes those of builds that have ended.
     fn make(roots: &Roots) -> Result<Place> {
         let cache = Cache::of(roots);
         let parent = &roots.root.join("builds");
         make_directory(parent)?;
-        // Whoever makes a directory has it locked before the next one looks.
+        // Ensures that a new directory is locked before the next build scans for stale ones.
         let _making = FileLock::exclusive(&parent.join("lock"))?;
         for entry in fs::read_dir(parent).map_err(Error::file("list", parent))?.flatten() {
             let path = entry.path();
@@ -184,7 +184,8 @@ impl Place {
             .map_err(Error::file("write", &path))
     }
 
-    /// Unpacks what is built; returns the request with the places where it is. Nothing else of this machine is in reach of it.
+    /// Unpacks the build context; returns the request with the unpacked paths. The request cannot reach other files of
+    /// the host.
     fn unpack(&self, request: &BuildImage, archive: &mut dyn Read) -> Result<BuildImage> {
         let context = self.directory.join("context");
         fs::create_dir(&context).map_err(Error::file("create", &context))?;
@@ -194,7 +195,7 @@ impl Place {
         let mut files = uncompressed(&mut *archive).map_err(unreadable)?;
         skep_runtime::unpack_here(&name, true, &mut files).map_err(unreadable)?;
         drop(files);
-        // To its end: as long as something is left of a request, nobody sees its client leave.
+        // Drain the request body: a client disconnect is not detected while part of it is unread.
         io::copy(archive, &mut io::sink()).map_err(unreadable)?;
         let asked = request.values("file").next().unwrap_or("Dockerfile");
         let file = fs::canonicalize(context.join(asked)).ok().filter(|file| file.starts_with(&context));
@@ -213,7 +214,7 @@ impl Place {
         command
     }
 
-    /// Hands an image that is here to buildah.
+    /// Imports a local image into buildah's storage.
     fn bring(&self, runtime: &Runtime, name: &str, request: &BuildImage) -> Result<()> {
         let platform = PlatformChoice::read(request.values("platform").next())?;
         let Ok(name) = name.parse::<Reference>() else { return Ok(()) };
@@ -234,7 +235,7 @@ impl Place {
         let id = id.unwrap_or_default();
         succeeded("import of an image", pulled.map(|pulled| pulled.status))?;
         fs::remove_file(&path).map_err(Error::file("remove", &path))?;
-        // An archive's short names are not Docker Hub's to it.
+        // buildah does not resolve an archive's short names to Docker Hub.
         succeeded("import of an image", self.buildah().args(["tag", &id, &name.canonical(), &kept]).status())
     }
 
@@ -281,7 +282,7 @@ fn destination(archive: &Path, name: Option<&Reference>) -> String {
 
 fn remove(directory: &Path) {
     if let Err(error) = remove_with_mounts(directory) {
-        tracing::warn!(path = %directory.display(), %error, "left for the next build to remove");
+        tracing::warn!(path = %directory.display(), %error, "cannot remove the build directory; the next build will retry");
     }
 }
 

@@ -1,4 +1,5 @@
-//! `POST /commit` and `POST /images/create?fromSrc=…`: images of what is on this machine.
+//! `POST /commit` and `POST /images/create?fromSrc=…`: creates images by committing a container or importing a tar
+//! archive.
 
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::error::{Error, Result};
 /// Block of a tar archive, in bytes. The first one of an archive without entries is empty.
 const BLOCK: usize = 512;
 
-/// What an image is made of, and how.
+/// A request to commit a container as an image.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CommitContainer {
@@ -30,15 +31,15 @@ pub struct CommitContainer {
     pub container: String,
     /// The image's name.
     pub reference: Option<Reference>,
-    /// Who made it.
+    /// The author.
     pub author: String,
-    /// Why.
+    /// The commit message.
     pub comment: String,
-    /// What containers of it run, as far as that is something else than what the container does.
+    /// Overrides of the container's configuration.
     pub config: Config,
     /// Instructions of a Dockerfile.
     pub changes: Vec<String>,
-    /// The container goes on meanwhile.
+    /// Do not pause the container during the commit.
     pub no_pause: bool,
 }
 
@@ -47,11 +48,11 @@ pub struct CommitContainer {
 pub struct ImportImage {
     /// The image's name.
     pub reference: Option<Reference>,
-    /// Why it is made; empty: where it came from.
+    /// The commit message; if empty, the source is named.
     pub message: String,
     /// Instructions of a Dockerfile.
     pub changes: Vec<String>,
-    /// What it is for; this machine's, if nothing is said.
+    /// The image's platform; defaults to the host's.
     pub platform: PlatformChoice,
 }
 
@@ -117,7 +118,7 @@ impl Engine {
         }
         let mut draft = Draft::new(runtime.images(), None)?;
         draft.add_layer(without_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
-        // What this processor can do says nothing of what the files need.
+        // The host's CPU variant does not indicate what the files need.
         let platform = request.platform.0.clone().unwrap_or_else(|| Platform { variant: None, ..Platform::host() });
         let mut document = Map::new();
         document.insert("architecture".to_owned(), platform.architecture.into());
@@ -182,7 +183,7 @@ fn config_of(record: &ContainerRecord, image: &Image) -> ImageConfig {
     }
 }
 
-/// Puts what is asked for in the place of what the container has. Lists and labels have both.
+/// Overrides the container's configuration with the requested values. Lists and labels are merged.
 fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
     let config = &mut changed.config;
     for (given, place) in [(&asked.user, &mut config.user), (&asked.working_dir, &mut config.working_dir)] {
@@ -215,13 +216,13 @@ fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Puts what a container has changed on top; false where that is nothing, which is no layer.
+/// Adds the container's changes as a layer; returns false, and adds no layer, if there are none.
 fn add_changes(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -> Result<bool> {
     let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
     std::thread::scope(|scope| {
         let pack = move || runtime.pack_changes(id, pause, &mut writer);
         let packing = std::thread::Builder::new().spawn_scoped(scope, pack).map_err(Error::Pipe)?;
-        // It has the only end to read from: whoever packs notices where it gives up.
+        // This owns the only read end, so the packing thread gets `EPIPE` if it stops early.
         let added = add_unless_empty(draft, reader);
         match packing.join() {
             Ok(Err(skep_runtime::Error::Copy { source, .. }))

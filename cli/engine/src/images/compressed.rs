@@ -1,5 +1,6 @@
-//! Archives that people have and no registry: compressed with bzip2 or xz. They are taken as if they were not compressed:
-//! layers are kept as they come, and nobody else would take such a one. gzip and zstd are [`skep_image`]'s.
+//! Transparent decompression of bzip2 and xz archives, which users have but registries do not serve. They are treated
+//! as uncompressed input, because layers are stored as received and other tools would reject these formats.
+//! [`skep_image`] handles gzip and zstd.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
@@ -21,7 +22,7 @@ pub(super) fn without_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box
     archive.by_ref().take(6).read_to_end(&mut start)?;
     let archive = Cursor::new(start.clone()).chain(archive);
     Ok(match start.as_slice() {
-        // The beginning of a block, or the end of what is empty: a file's name may begin with the first letters.
+        // Also check the block or end-of-stream magic: a file name in a plain tar may start with `BZh`.
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72] => {
             Box::new(MultiBzDecoder::new(archive))
         }
@@ -93,7 +94,7 @@ fn refused(error: XzError) -> io::Error {
         XzError::DictionaryTooLarge(bytes) => {
             format!("xz needs {bytes} bytes of memory for it: compress it with xz -9 at most")
         }
-        error => format!("it is no good xz: {error}"),
+        error => format!("invalid xz data: {error}"),
     };
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
@@ -145,7 +146,7 @@ mod tests {
     #[test]
     fn what_is_damaged_or_takes_too_much_memory_is_refused() {
         assert_eq!(read(&XZ[..40]).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-        assert!(read(&[&XZ[..30], &[0; 30]].concat()).unwrap_err().to_string().starts_with("it is no good xz: "));
+        assert!(read(&[&XZ[..30], &[0; 30]].concat()).unwrap_err().to_string().starts_with("invalid xz data: "));
         let error = read(LARGE).unwrap_err().to_string();
         assert_eq!(error, "xz needs 134217728 bytes of memory for it: compress it with xz -9 at most");
         assert!(read(&BZIP2[..20]).is_err());

@@ -1,6 +1,7 @@
-//! `--change`: instructions of a Dockerfile, applied to the configuration of an image that is made.
+//! `--change`: applies Dockerfile instructions to the configuration of a committed or imported image.
 //!
-//! Those that docker takes there, with its rules for words: quotes, backslashes, and variables of the configuration itself.
+//! Accepts the same instructions as Docker, with its rules for quotes, backslashes and expansion of the configuration's
+//! own variables.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -11,7 +12,7 @@ use skep_image::ImageConfig;
 
 use crate::error::{Error, Result};
 
-/// Variables in the defaults of variables, one in the other.
+/// The maximum nesting depth of variables in default values.
 const NESTED_MAX: usize = 16;
 
 /// A configuration, and the instructions that it has for images that are built from it.
@@ -35,7 +36,7 @@ impl Changed {
             let is_entrypoint = name.eq_ignore_ascii_case("entrypoint");
             self.instruction(name, rest.trim()).map_err(Error::bad_argument)?;
             if is_entrypoint && !sets_command {
-                // Arguments are of the program that they were meant for.
+                // The old `CMD` holds arguments for the old entrypoint.
                 self.config.cmd.clear();
             }
         }
@@ -172,7 +173,7 @@ pub(super) fn expose(exposed: &mut Vec<String>, text: &str, env: &[String]) -> R
     require("EXPOSE", &given)?;
     for word in given {
         for ports in expand(&word, env, 0)?.split_whitespace() {
-            // What is said of the host counts for nothing.
+            // The host part is ignored.
             let ports = ports.rsplit(':').next().unwrap_or_default();
             let (first, last, protocol) =
                 parse_exposed(ports).ok_or_else(|| format!("invalid containerPort: {ports}"))?;
@@ -302,7 +303,7 @@ fn variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: usize) 
         inside.extend((open > 0).then_some(character));
     }
     if depth >= NESTED_MAX {
-        return Err("syntax error: too many variables within each other".to_owned());
+        return Err("syntax error: variables are nested too deeply".to_owned());
     }
     let end = inside.find(|character| !is_named(&character)).unwrap_or(inside.len());
     let (name, modifier) = inside.split_at(end);

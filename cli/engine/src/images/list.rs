@@ -1,4 +1,4 @@
-//! `GET /images/json`: the images that are asked for, newest first.
+//! `GET /images/json`: lists and filters images, newest first.
 
 use jiff::Timestamp;
 use regex::Regex;
@@ -114,7 +114,7 @@ impl Wanted {
     /// Those of an image's names that are asked for, by tags and by digests; none if the image is not.
     fn among(&self, tags: &[Reference], digests: &[Reference]) -> Option<(Vec<String>, Vec<String>)> {
         let tagged: Vec<&Reference> = tags.iter().filter(|name| self.has(name)).collect();
-        // One whose repository is not shown with a tag is a name of its own to clients.
+        // Clients treat a digest as a name of its own if its repository is not shown with a tag.
         let is_shown = |digest: &&Reference| self.has(digest) || tagged.iter().any(|name| name.name() == digest.name());
         let pinned: Vec<String> = digests.iter().filter(is_shown).filter_map(digest_name).collect();
         let is_nameless = tags.is_empty() && digests.is_empty();

@@ -1,4 +1,4 @@
-//! What an image consists of: to skep always one manifest, for one platform.
+//! Reports the manifests of a local image. In skep there is always one, for one platform.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ impl Engine {
 fn descriptor(runtime: &Runtime, id: &str) -> Option<docker::Descriptor> {
     let image = runtime.images().resolve(id).ok()?;
     let digest = image.manifest?;
-    // Where something that it lists is not here, the image would leave with another one.
+    // If a blob that it lists is missing locally, the image would be exported with a different manifest.
     let found = manifest_of(runtime.images(), &image.id).ok().filter(|found| found.digest == digest);
     let (media_type, size) = found.map(|found| (found.media_type, found.size)).unzip();
     Some(docker::Descriptor { media_type, digest: Some(digest.to_string()), size })

@@ -1,4 +1,4 @@
-//! `POST /images/NAME/push`, `GET /images/search`, `GET /distribution/NAME/json`, and what else a registry has.
+//! Registry operations: `POST /images/NAME/push`, `GET /images/search`, `GET /distribution/NAME/json` and tag listing.
 
 use serde::{Deserialize, Serialize};
 use skep_image::{Found, Progress, PullOptions, Pushed, Reference};
@@ -80,7 +80,7 @@ impl Engine {
         Ok(tags.iter().filter_map(|tag| repository.tagged(tag)).collect())
     }
 
-    /// What a name stands for at its registry, of which nothing is pulled.
+    /// Resolves a reference at its registry without pulling it.
     ///
     /// # Errors
     /// What the registry says.

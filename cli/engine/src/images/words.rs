@@ -1,9 +1,9 @@
-//! What docker says of pulls, pushes and loads: the command line to people, the API to its clients.
+//! Docker's progress and status messages for pull, push and load, shared by the CLI and the API.
 
 use skep_image::{LayerEvent, Loaded, Pushed, Reference};
 
-/// Of a tag that is left out where all of a repository are pulled.
-pub const SKIPPED: &str = "Skipped: it is no image";
+/// The status of a tag that is skipped when all tags of a repository are pulled.
+pub const SKIPPED: &str = "Skipped: not an image";
 
 /// What happens to a layer.
 pub fn of_layer(event: &LayerEvent) -> String {

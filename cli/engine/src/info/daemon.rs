@@ -1,5 +1,5 @@
-//! What a docker daemon says of itself, in the words of a program that is none: clients look there whether it can do what they
-//! want, and warn of what is left out.
+//! The fields of `info` and `version` that describe a Docker daemon. skep fills them in because clients use them to
+//! detect features and warn if they are missing.
 
 use std::collections::BTreeMap;
 
@@ -101,7 +101,7 @@ fn completed(info: Info, labels: &BTreeMap<String, String>) -> Info {
         experimental_build: Some(false),
         runtimes: Some(object(json!({ "runc": { "path": "skep" } }))),
         default_runtime: Some("runc".to_owned()),
-        // Containers outlive whoever serves them.
+        // Containers outlive the API server.
         live_restore_enabled: Some(true),
         isolation: Some(String::new()),
         init_binary: Some("docker-init".to_owned()),

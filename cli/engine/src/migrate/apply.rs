@@ -1,4 +1,4 @@
-//! Carries a plan out, step by step. What is made here is made as by any other caller of the engine.
+//! Applies a migration plan step by step, through the engine's ordinary operations.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ impl Engine {
     /// should know.
     ///
     /// # Errors
-    /// What keeps it from being done. Other steps can be done all the same.
+    /// The step failed. Other steps can still be applied.
     pub async fn bring(&self, docker: &Docker, step: &[&Item], progress: Arc<dyn Progress>) -> Result<Vec<String>> {
         let failed = |error: Error| {
             let names: Vec<&str> = step.iter().map(|item| item.name.as_str()).collect();
             let kind = step.first().map_or("", |item| item.kind.word());
-            error.because(format!("cannot bring {kind} {}", names.join(", ")))
+            error.because(format!("cannot migrate {kind} {}", names.join(", ")))
         };
         let brought = match step {
             [item] if !matches!(item.work, Some(Work::Image(..))) => self.bring_one(item).await,
@@ -110,12 +110,12 @@ impl Engine {
         Ok(made.warnings.unwrap_or_default())
     }
 
-    /// Refuses where a volume did not come: an empty one would be made in its place, and taken for it from then on.
+    /// Fails if a volume was not migrated: an empty one would be created instead and mistaken for it afterwards.
     fn require_volumes(&self, names: &[String]) -> Result<()> {
         names.iter().try_for_each(|name| self.inspect_volume(name).map(drop))
     }
 
-    /// What a container's image is called here: as it was asked for, unless that is another image by now.
+    /// The local name of a container's image: the requested name, or the id if that name now refers to another image.
     fn name_here(&self, asked: &str, image: &Image) -> Result<String> {
         let images = self.images_here()?;
         let found = images.iter().find(|other| other.is(image));

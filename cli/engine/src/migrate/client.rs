@@ -1,4 +1,4 @@
-//! Docker's daemon, asked by way of its socket: reads, and nothing else.
+//! A read-only HTTP client for the Docker daemon's Unix socket.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use crate::blocking::aside;
 use crate::docker::API_VERSION;
 use crate::error::{Error, Result, chain_of};
 
-/// How long an answer may take that is no archive.
+/// The timeout for responses other than image archives.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The longest such answer: the contents of all configs may be in it.
@@ -36,11 +36,11 @@ const API_HEADER: &str = "api-version";
 pub struct Docker {
     address: String,
     socket: PathBuf,
-    /// What comes before the path of each request; nothing before it is known.
+    /// The API version prefix of request paths; empty until negotiated.
     version: String,
 }
 
-/// An answer whose body is still to come, and what brings it.
+/// A response whose body is unread, and the connection that delivers it.
 struct Answer {
     response: Response<Incoming>,
     _connection: (http1::SendRequest<Empty<Bytes>>, JoinSet<hyper::Result<()>>),
@@ -57,13 +57,13 @@ impl Docker {
     /// The daemon at `unix://PATH`.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for one on another machine, [`ErrorKind::Unavailable`] if nobody answers.
+    /// [`ErrorKind::BadArgument`] for a remote daemon, [`ErrorKind::Unavailable`] if it does not respond.
     pub async fn connect(address: &str) -> Result<Self> {
         let docker = Self { address: address.to_owned(), socket: socket(address)?, version: String::new() };
         let spoken = in_time(docker.ask("/_ping")).await?.response;
         let version =
             spoken.headers().get(API_HEADER).and_then(|version| version.to_str().ok()).and_then(common_version);
-        let unknown = || Error::new(ErrorKind::Unavailable, format!("what answers at {address} is no docker daemon"));
+        let unknown = || Error::new(ErrorKind::Unavailable, format!("the server at {address} is not a Docker daemon"));
         Ok(Self { version: version.ok_or_else(unknown)?, ..docker })
     }
 
@@ -74,12 +74,12 @@ impl Docker {
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let body = in_time(async { self.ask(path).await?.whole().await }).await?;
         serde_json::from_slice(&body).map_err(|error| {
-            Error::new(ErrorKind::Internal, format!("what docker answers to GET {path} is not understood: {error}"))
+            Error::new(ErrorKind::Internal, format!("cannot parse Docker's response to GET {path}: {error}"))
         })
     }
 
-    /// Has `take` read the archive of images, on a thread where it may block. Docker packs it first, which takes as long as
-    /// there is to pack: nobody is waited for but this machine, so there is no limit.
+    /// Passes the archive of images to `take`, on a blocking thread. There is no timeout: Docker packs the archive
+    /// first, which takes longer the larger it is, and the daemon is local.
     ///
     /// # Errors
     /// What docker says, and those of `take`.
@@ -110,7 +110,7 @@ impl Docker {
         let request = Request::get(format!("{}{path}", self.version))
             .header(header::HOST, "docker")
             .body(Empty::<Bytes>::new())
-            .map_err(|error| Error::bad_argument(format!("docker cannot be asked for {path}: {error}")))?;
+            .map_err(|error| Error::bad_argument(format!("invalid Docker request path {path}: {error}")))?;
         let response = sender.send_request(request).await.map_err(|error| silent(&error))?;
         let answer = Answer { response, _connection: (sender, driver) };
         match answer.response.status() {
@@ -124,7 +124,7 @@ impl Answer {
     async fn whole(self) -> Result<Bytes> {
         let body = Limited::new(self.response.into_body(), ANSWER_BYTES_MAX).collect().await;
         let broken = |error: Box<dyn std::error::Error + Send + Sync>| {
-            Error::new(ErrorKind::Unavailable, format!("docker's answer broke off: {error}"))
+            Error::new(ErrorKind::Unavailable, format!("cannot read Docker's response: {error}"))
         };
         Ok(body.map_err(broken)?.to_bytes())
     }
@@ -142,13 +142,13 @@ fn socket(address: &str) -> Result<PathBuf> {
     match address.strip_prefix("unix://") {
         Some(path) if path.starts_with('/') => Ok(PathBuf::from(path)),
         _ => Err(Error::bad_argument(format!(
-            "cannot bring anything over from {address}: volumes are copied on the machine that has them, so run skep there, \
-             with --from unix:///PATH"
+            "cannot migrate from {address}: volumes are copied on the machine that has them, so run skep there, with \
+             --from unix:///PATH"
         ))),
     }
 }
 
-/// Where requests are found in the newest version that both sides speak.
+/// The path prefix of the newest API version that both sides support.
 fn common_version(theirs: &str) -> Option<String> {
     let minor = |version: &str| version.strip_prefix("1.")?.parse::<u32>().ok();
     Some(format!("/v1.{}", minor(theirs)?.min(minor(API_VERSION)?)))

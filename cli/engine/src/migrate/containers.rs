@@ -1,4 +1,4 @@
-//! From what docker says of a container to the request by which one is made that does the same. Pure.
+//! Converts an inspected Docker container to a request that creates an equivalent one. No I/O.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::docker::Named;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig, NetworkingConfig};
 
-/// Where they have the name of their service.
+/// The label in which task containers have their service's name.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 
 /// How another container's namespace is asked for.
@@ -111,7 +111,7 @@ fn config(container: &Container, there: &There) -> Config {
         config.hostname.clear();
         config.domainname.clear();
     }
-    // Nothing would be the image's own, which somebody has taken away.
+    // An empty list would select the image's entrypoint, which the user has cleared.
     config.entrypoint =
         Some(config.entrypoint.filter(|words| !words.is_empty()).unwrap_or_else(|| vec![String::new()]));
     // Each is mounted by its name.
@@ -124,7 +124,7 @@ fn host_config(container: &Container, there: &There) -> HostConfig {
     for mode in [&mut host.network_mode, &mut host.pid_mode, &mut host.ipc_mode] {
         *mode = by_name(mode, there);
     }
-    // Docker shows its own lists where nobody has asked for others. Empty ones are asked for.
+    // Docker reports its default lists if the user set none. Only empty lists are treated as explicit.
     for paths in [&mut host.masked_paths, &mut host.readonly_paths] {
         *paths = paths.take().filter(|paths| paths.as_ref().is_some_and(Vec::is_empty));
     }
@@ -161,7 +161,7 @@ fn as_bind(mount: &MountPoint) -> String {
     format!("{source}:{}{options}", mount.destination)
 }
 
-/// A mode that names a container or a network, which have other ids here.
+/// Replaces the container or network id in a mode by its name, because ids differ after the migration.
 fn by_name(mode: &str, there: &There) -> String {
     if let Some(id) = mode.strip_prefix(OF_CONTAINER) {
         let found = there.containers.iter().find(|other| !id.is_empty() && other.id.starts_with(id));
@@ -171,7 +171,8 @@ fn by_name(mode: &str, there: &There) -> String {
     found.map_or_else(|| mode.to_owned(), |network| network.name.clone())
 }
 
-/// What was asked of a network. The rest is what docker gave: the addresses of before, and the container's id for a name.
+/// The endpoint settings that the user requested. The rest was assigned by Docker: the old addresses, and the
+/// container's id as an alias.
 fn endpoint(container: &Container, network: &str, settings: &EndpointSettings) -> EndpointSettings {
     let mut aliases = settings.aliases.clone().unwrap_or_default();
     aliases.retain(|alias| alias != short_id(container));

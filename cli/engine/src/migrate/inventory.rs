@@ -1,4 +1,5 @@
-//! What there is on either side: docker's things as docker tells of them, and of this machine's what decides on them.
+//! The inventories that a migration compares: Docker's objects as its API reports them, and the local state that
+//! affects them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -82,7 +83,7 @@ pub(super) struct Here {
     /// Since when each volume has its files; `None` where these are elsewhere.
     pub(super) volumes: BTreeMap<String, Option<Timestamp>>,
     pub(super) networks: Vec<Network>,
-    /// How each container stands, by its name.
+    /// The state of each container, by name.
     pub(super) containers: BTreeMap<String, String>,
     /// Directories of docker's volumes that this machine has.
     pub(super) directories: BTreeSet<String>,

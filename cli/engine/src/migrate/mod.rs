@@ -1,4 +1,4 @@
-//! Brings over what a docker on this machine has: images, volumes, networks, containers, and what its swarm has.
+//! Migrates from a Docker daemon on this host: images, volumes, networks, containers and swarm objects.
 //!
 //! ```text
 //! docker's socket ─→ There ─┐
@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Invariants:
-//! - **Nothing in docker is changed or stopped**: it is asked, and its files are read.
-//! - A plan is made anew each time, of what is there; nothing is kept of an earlier one.
+//! - **Nothing in Docker is changed or stopped**: its API and its files are only read.
+//! - Each plan is computed from the current state; nothing is stored between runs.
 
 mod apply;
 mod client;

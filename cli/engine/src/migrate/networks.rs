@@ -1,4 +1,4 @@
-//! From a network of docker's to the request by which one is made that is as it. Pure.
+//! Converts a Docker network to a request that creates an equivalent one. No I/O.
 
 use ipnet::IpNet;
 
@@ -8,14 +8,14 @@ use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 /// Networks that each side has of itself.
 const BUILTIN: [&str; 5] = ["bridge", "host", "none", "docker_gwbridge", skep_net::GATEWAY_BRIDGE];
 
-/// What docker writes down of its own accord among the options.
+/// Options that Docker adds by itself.
 const NOTES: [&str; 3] = [
     "com.docker.network.driver.overlay.vxlanid_list",
     "com.docker.network.enable_ipv4",
     "com.docker.network.enable_ipv6",
 ];
 
-/// Whether nobody has made it.
+/// Whether the network is predefined, not created by a user.
 pub(super) fn is_builtin(network: &Network) -> bool {
     BUILTIN.contains(&network.name.as_str()) || network.ingress
 }
@@ -60,7 +60,7 @@ pub(super) fn request(network: &Network, here: &Here) -> CreateRequest {
         ..CreateRequest::default()
     };
     if !network.config_from.network.is_empty() {
-        // Docker shows as its own what it has from there.
+        // Docker reports the settings inherited from the config network as the network's own.
         return CreateRequest { config_from: Some(Some(network.config_from.clone())), ..base };
     }
     let mut options = network.options.clone().unwrap_or_default();

@@ -1,9 +1,9 @@
-//! What is to be done so that what docker has is here, too: a pure function of what there is on either side.
+//! Computes the migration plan: a pure function of Docker's inventory and the local one.
 //!
 //! Invariants:
-//! - **What is here already stays as it is**, so that a second run does nothing, and one after a kill goes on.
-//! - Whatever needs something that does not come stays in docker itself: a container whose volume is missing would begin with an
-//!   empty one.
+//! - **Existing local objects are never changed**, so a second run is a no-op and an interrupted run resumes.
+//! - An object whose dependency is not migrated is not migrated either: a container whose volume is missing would start
+//!   with an empty one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,13 +21,14 @@ use crate::docker::service::ServiceSpec;
 use crate::docker::volume::{self, Volume};
 use crate::error::{Error, Result};
 
-/// Images that are asked for at once. Layers that they have in common come once, and a kill costs no more than these.
+/// Images requested in one batch. Their shared layers are transferred once, and an interruption loses at most one
+/// batch.
 const IMAGES_AT_ONCE: usize = 16;
 
 /// The label of a volume whose name docker has made up.
 const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
-/// What may be chosen to come.
+/// A category of objects to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// Images.
@@ -56,14 +57,14 @@ impl Part {
             "swarm" => Self::Swarm,
             _ => {
                 return Err(Error::bad_argument(format!(
-                    "there are no {word:?} to bring over: it is images, volumes, networks, containers or swarm"
+                    "cannot migrate {word:?}: use images, volumes, networks, containers or swarm"
                 )));
             }
         })
     }
 }
 
-/// How volumes come.
+/// How volumes are migrated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum VolumeWay {
     /// Their files are copied.
@@ -82,12 +83,12 @@ impl VolumeWay {
         match word {
             "copy" => Ok(Self::Copy),
             "reference" => Ok(Self::Reference),
-            _ => Err(Error::bad_argument(format!("volumes cannot come by {word:?}: it is copy or reference"))),
+            _ => Err(Error::bad_argument(format!("invalid volume mode {word:?}: use copy or reference"))),
         }
     }
 }
 
-/// What is to come, and how.
+/// What to migrate, and how.
 #[derive(Debug, Clone, Default)]
 pub struct Wishes {
     /// These parts; none: all.
@@ -100,7 +101,7 @@ pub struct Wishes {
     pub start: bool,
 }
 
-/// What a thing is.
+/// The kind of a Docker object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// An image.
@@ -137,7 +138,7 @@ impl Kind {
     }
 }
 
-/// What becomes of a thing of docker's.
+/// The planned action for a Docker object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     /// It is made here.
@@ -159,7 +160,7 @@ impl Fate {
     }
 }
 
-/// A thing of docker's, and what becomes of it.
+/// A Docker object and its planned action.
 #[derive(Debug)]
 pub struct Item {
     /// What it is.
@@ -168,7 +169,7 @@ pub struct Item {
     pub name: String,
     /// What becomes of it.
     pub fate: Fate,
-    /// What its user should know: of one that stays, why it does, and what to do.
+    /// A note for the user. For an object that is not migrated: why, and what to do.
     pub note: String,
     pub(super) work: Option<Work>,
 }
@@ -239,7 +240,7 @@ impl Plan {
         steps
     }
 
-    /// The same, but that containers stay which `refuse` has a reason against.
+    /// Marks the containers for which `refuse` returns a reason as not migrated.
     pub(super) fn refused_by(mut self, refuse: impl Fn(&CreateContainer) -> Option<String>) -> Self {
         for item in &mut self.items {
             let Some(Work::Container(making)) = &item.work else { continue };
@@ -252,7 +253,7 @@ impl Plan {
 }
 
 impl Item {
-    /// One that is only told of: there is nothing to be done for it.
+    /// An item that is only reported and needs no work.
     pub fn told(kind: Kind, name: &str, fate: Fate, note: &str) -> Self {
         Self { kind, name: name.to_owned(), fate, note: note.to_owned(), work: None }
     }
@@ -317,7 +318,7 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Whether something is here or comes; `is_here` where it was not asked for.
+    /// Whether an object exists locally or will be migrated; `is_here` if it is not part of the plan.
     fn has(&self, kind: Kind, name: &str, is_here: bool) -> bool {
         let planned = self.items.iter().find(|item| item.kind == kind && item.name == name);
         planned.map_or(is_here, |item| item.fate != Fate::Stays)
@@ -382,7 +383,7 @@ impl Planner<'_> {
             return Item::stays(
                 kind,
                 name,
-                format!("its files are the driver {driver}'s: skep has no drivers for volumes"),
+                format!("it uses the volume driver {driver}: skep does not support volume drivers"),
             );
         }
         if anonymous && users.clone().next().is_none() {
@@ -405,7 +406,7 @@ impl Planner<'_> {
             return Item::stays(
                 kind,
                 name,
-                format!("its files are at {place}, which is no directory that is seen here"),
+                format!("its files are at {place}, which is not a directory that skep can access"),
             );
         }
         if self.wishes.volumes == VolumeWay::Reference {
@@ -436,8 +437,8 @@ impl Planner<'_> {
         let overlapping = networks::overlapping(network, self.here).filter(|_| !networks::is_swarms(network));
         if let Some((other, subnet)) = overlapping {
             let words = format!(
-                "network {other} has its addresses here ({subnet}): make it with others by skep network create, and its \
-                 containers are put on that"
+                "its subnet overlaps with network {other} ({subnet}): create it with another subnet using skep \
+                 network create, and its containers will be attached to that"
             );
             return Item::stays(kind, name, words);
         }
@@ -464,14 +465,14 @@ impl Planner<'_> {
         let image = self.there.images.iter().find(|image| image.ids.contains(&container.image)).cloned();
         let image = image.unwrap_or_else(|| Image { ids: vec![container.image.clone()], names: Vec::new() });
         if !self.has(Kind::Image, &image.shown(), self.here.images.iter().any(|other| other.is(&image))) {
-            let words = format!("its image {} is not here, and does not come", container.config.image);
+            let words = format!("its image {} is missing and will not be migrated", container.config.image);
             return Item::stays(kind, name, words);
         }
         if let Some(volume) = self.missing_volume(containers::volumes(container)) {
-            return Item::stays(kind, name, format!("its volume {volume} is not here, and does not come"));
+            return Item::stays(kind, name, format!("its volume {volume} is missing and will not be migrated"));
         }
         if let Some(network) = containers::networks(container).find(|network| !self.has_network(network)) {
-            return Item::stays(kind, name, format!("its network {network} is not here, and does not come"));
+            return Item::stays(kind, name, format!("its network {network} is missing and will not be migrated"));
         }
         let making = Making {
             request: Box::new(containers::request(container, self.there)),
@@ -482,8 +483,9 @@ impl Planner<'_> {
         Item::comes(kind, name, Work::Container(making)).noting(reason)
     }
 
-    /// Whether a container is started here; why not, where that was asked for. Two of it would write into the same files, or
-    /// have the same addresses, and one must not go on from files that docker's has changed since.
+    /// Whether to start a container locally, and the reason if a requested start is skipped. Two instances would share
+    /// files or addresses, and a container must not resume from files that Docker's instance has changed since the
+    /// copy.
     fn may_start(&self, container: &Container) -> (bool, String) {
         let name = containers::name(container);
         if !self.wishes.start {

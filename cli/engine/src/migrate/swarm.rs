@@ -1,4 +1,4 @@
-//! What becomes of the things of docker's swarm. Pure.
+//! Plans the migration of Docker's swarm objects: networks, configs, secrets, node labels and services. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,21 @@ use crate::error::chain_of;
 use crate::services;
 
 /// Why nothing of a swarm comes to a node that is in none.
-const NO_MANAGER: &str =
-    "this node is no manager of a swarm: skep swarm init makes one, once docker has left port 2377";
+const NO_MANAGER: &str = "this node is not a swarm manager: run skep swarm init once docker has released port 2377";
 
 impl Planner<'_> {
-    /// What services share: networks, configs, secrets; and what nodes are called by them.
+    /// Plans what services depend on: networks, configs, secrets and node labels.
     pub(super) fn shared(&mut self) {
         let (there, here) = (self.there, self.here);
         let of_swarm = there.networks.iter().filter(|network| networks::is_swarms(network));
         for network in of_swarm.filter(|network| !networks::is_builtin(network)) {
             let item = match &there.swarm {
                 Some(_) => self.network(network),
-                None => Item::stays(Kind::Network, &network.name, "it is the swarm's: run this beside a manager of it"),
+                None => Item::stays(
+                    Kind::Network,
+                    &network.name,
+                    "it belongs to the swarm: run this on one of its managers",
+                ),
             };
             self.settle(item);
         }
@@ -58,7 +61,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Nothing comes where there is no swarm.
+    /// Adds an item; without a local swarm, it is marked as not migrated.
     fn settle(&mut self, item: Item) {
         self.items.push(match item.fate {
             Fate::Comes if self.here.swarm.is_none() => Item::stays(item.kind, &item.name, NO_MANAGER),
@@ -117,7 +120,7 @@ impl Planner<'_> {
 
     /// What a service needs and would not have.
     fn lacks(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
-        let missing = |what: &str, name: &str| format!("its {what} {name} is not here, and does not come");
+        let missing = |what: &str, name: &str| format!("its {what} {name} is missing and will not be migrated");
         let attachments = spec.task_template.networks.iter().chain(&spec.networks).flatten();
         let mut networks = attachments.filter_map(|attachment| attachment.target.as_deref());
         if let Some(network) =
@@ -134,10 +137,11 @@ impl Planner<'_> {
         secrets.find(|name| !is_here(name)).map(|secret| missing("secret", secret))
     }
 
-    /// Has a service wait for its user, unless it is to be started and docker does not run it; says so. A job has been done.
+    /// Scales a service to zero, unless it is to be started and Docker is not running it; returns a note for the user.
+    /// A job is not run again.
     ///
     /// # Errors
-    /// It cannot wait.
+    /// The service cannot be scaled to zero.
     fn replicas(&self, service: &Service, spec: &mut ServiceSpec) -> Result<String, String> {
         let name = service.name();
         let runs = service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0);
@@ -151,7 +155,7 @@ impl Planner<'_> {
                 false => Err("its tasks would start at once: add --start".to_owned()),
             };
         };
-        // Who has scaled it down has made room for this one.
+        // If the user scaled it down for the migration, use the previous replica count.
         let before = service.previous_spec.as_ref().and_then(|before| before.mode.replicated.as_ref()?.replicas);
         let wanted = mode.replicas.filter(|replicas| *replicas > 0).or(before).or(mode.replicas).unwrap_or(1);
         if wanted == 0 || self.wishes.start && !runs {
@@ -179,7 +183,7 @@ fn how_to_make(secret: &Blob) -> String {
     let driver = secret.spec.templating.as_ref().and_then(|driver| driver.name.as_ref());
     let driver = driver.map(|name| format!("--template-driver {name} ")).unwrap_or_default();
     let labels = labels.collect::<String>();
-    format!("docker tells nobody what it holds: skep secret create {labels}{driver}{} FILE", secret.name())
+    format!("docker does not reveal its content: skep secret create {labels}{driver}{} FILE", secret.name())
 }
 
 /// The command that does a job once more.

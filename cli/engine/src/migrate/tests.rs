@@ -187,7 +187,7 @@ fn addresses_that_somebody_has_are_told() {
     let here = Here { bridges: BTreeSet::from([bridge(plain)]), networks: vec![other], ..empty(&there) };
     let made = plan(&there, &here, &Wishes { live: true, ..Wishes::default() });
     assert!(found(&made, "plain").note.contains("docker network rm plain"));
-    assert!(found(&made, "mynet").note.contains("network ours has its addresses here (10.99.0.0/24)"));
+    assert!(found(&made, "mynet").note.contains("its subnet overlaps with network ours (10.99.0.0/24)"));
     assert_eq!(told(&made, Kind::Container), ["+c1", "-c2", "+c3", "+c4"]);
 }
 

@@ -1,4 +1,4 @@
-//! What is wrong with the network of this machine, or of all nodes.
+//! `skep network doctor`: diagnoses the networking of this host or of all nodes.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -17,9 +17,9 @@ use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::host::hostname;
 
-/// What a node has to look at itself: it asks all others, and waits for those that do not answer.
+/// The timeout for one node's diagnosis, which probes all other nodes and waits for unresponsive ones.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// What the managers have to tell who is down: a doctor is needed most where they do not answer.
+/// The timeout for listing nodes. It is short because a diagnosis is needed most when the managers do not respond.
 const MANAGERS_PATIENCE: Duration = Duration::from_secs(3);
 
 /// What was found on a node.
@@ -60,7 +60,7 @@ impl Engine {
 }
 
 impl Swarm {
-    /// The same of all nodes, by name. A node that cannot look is a finding of its own.
+    /// Diagnoses all nodes, sorted by name. A node that cannot be diagnosed is itself a finding.
     ///
     /// # Errors
     /// The managers do not tell which nodes there are.
@@ -99,7 +99,7 @@ impl Swarm {
     }
 }
 
-/// A node that is down is told of once, and not by each of the others. Its machine may have joined anew, and has to answer then.
+/// Reports a down node once, not once per peer. If its host has rejoined as a new node, it must respond.
 fn excuse_silence(all: &mut [Examined], nodes: &[Node]) {
     let addresses = |is_down: bool| -> BTreeSet<Ipv4Addr> {
         let nodes = nodes.iter().filter(|node| node.is_down() == is_down);

@@ -64,8 +64,8 @@ impl Engine {
         aside(move || engine.by_use(&asked, listed)).await
     }
 
-    /// [`Self::list_networks`] for who has no async runtime: blocks; `None` where this node is in a swarm, which has to
-    /// be asked, too.
+    /// [`Self::list_networks`] without an async runtime: blocks. Returns `None` if this node is in a swarm, which must
+    /// be queried too.
     ///
     /// # Errors
     /// As [`Self::list_networks`].
@@ -78,7 +78,7 @@ impl Engine {
         }
     }
 
-    /// Where it is asked for, only the networks that nobody uses, or those that somebody does. Of the swarm's it is not known.
+    /// Applies the `dangling` filter. Whether swarm networks are in use is unknown here.
     fn by_use(&self, request: &ListNetworks, mut listed: ListedNetworks) -> Result<ListedNetworks> {
         if let Some(unused) = request.filters.flag("dangling")? {
             let runtime = self.runtime()?;
@@ -109,7 +109,7 @@ impl Engine {
             Ok(networks) => (networks, None),
             Err(error) => (Vec::new(), Some(error)),
         };
-        // What this machine has of one that is no overlay.
+        // Drop the local instances of swarm networks that are not overlays.
         entries.retain(|own| of_swarm.iter().all(|network| network.id != own.network.id));
         entries.extend(
             of_swarm.iter().map(|network| Entry {

@@ -33,7 +33,7 @@ pub struct PrunedNetworks {
 }
 
 impl PruneNetworks {
-    /// Refuses what cannot be read, before anybody is asked whether it is meant.
+    /// Validates the filters, before the user is asked for confirmation.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -72,8 +72,8 @@ impl Engine {
         }
     }
 
-    /// [`Self::remove_network`] for who has no async runtime: blocks, and removes a network of this machine; false for
-    /// one that it does not have, which may be the swarm's.
+    /// [`Self::remove_network`] without an async runtime: blocks and removes a local network. Returns false if there is
+    /// none; it may be a swarm network.
     ///
     /// # Errors
     /// As [`Self::remove_network`].
@@ -126,8 +126,8 @@ impl Engine {
         Ok(pruned)
     }
 
-    /// [`Self::prune_networks`] for who has no async runtime: blocks; `None`, with nothing done, where this node is in a
-    /// swarm, which has networks, too.
+    /// [`Self::prune_networks`] without an async runtime: blocks. Returns `None` and does nothing if this node is in a
+    /// swarm, which has networks too.
     ///
     /// # Errors
     /// As [`Self::prune_networks`].

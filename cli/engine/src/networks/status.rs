@@ -1,4 +1,4 @@
-//! How many addresses of a network are taken: what docker tells of one since version 1.52 of its API. Pure.
+//! IPAM usage of a network, as Docker reports it since API version 1.52. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::docker::Named;
 use crate::docker::network::{IpamConfig, Network};
 
-/// How a network stands.
+/// The status of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Status {
     /// Its addresses.
@@ -26,10 +26,10 @@ pub struct Addresses {
     pub subnets: BTreeMap<String, Subnet>,
 }
 
-/// The addresses of a subnet; what is more than the type holds is its greatest value.
+/// Address counts of a subnet, saturating at the type's maximum.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Subnet {
-    /// How many nobody is given any more.
+    /// How many are in use or reserved.
     #[serde(rename = "IPsInUse")]
     pub taken: u64,
     /// How many are left for containers.
@@ -55,7 +55,7 @@ fn examine(subnet: IpNet, config: &IpamConfig, network: &Network) -> Subnet {
 }
 
 fn taken(subnet: IpNet, config: &IpamConfig, network: &Network) -> BTreeSet<IpAddr> {
-    // IPv6 has no address that means everybody.
+    // IPv6 has no broadcast address.
     let everybody = subnet.addr().is_ipv4().then(|| subnet.broadcast());
     let others = config.auxiliary_addresses.iter().flat_map(BTreeMap::values);
     let containers = network.containers.iter().flat_map(Named::iter);

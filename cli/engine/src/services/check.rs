@@ -1,4 +1,4 @@
-//! What contradicts itself in a specification is refused before a registry or a manager is asked.
+//! Validates a service specification before any registry or manager is contacted, and produces warnings about it.
 
 use prost::Message;
 use skep_cluster::api::{
@@ -51,7 +51,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     Ok(())
 }
 
-/// What the user of a service should know who wants its new tasks to be started before the old ones stop.
+/// The warning for a service that requests `start-first` but whose old tasks must stop first.
 pub(super) fn turned_round(spec: &ServiceSpec) -> Option<String> {
     let starts_first =
         |config: &Option<UpdateConfig>| config.as_ref().is_some_and(|c| c.order() == UpdateOrder::StartFirst);
@@ -70,14 +70,15 @@ pub(super) fn turned_round(spec: &ServiceSpec) -> Option<String> {
         .then(|| format!("start-first is not possible with {reason}: old tasks are stopped first"))
 }
 
-/// Which nodes have no IPVS: the rules in its place count no connections.
+/// The warning for nodes without IPVS: the nftables rules used instead do not count connections.
 pub(super) fn uncounted(nodes: &[Node]) -> Option<String> {
     let descriptions = nodes.iter().filter_map(|node| node.description.as_ref());
     let without = descriptions.filter(|description| description.load_balancer == "nftables");
     let names: Vec<&str> = without.map(|description| description.hostname.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "least-connections takes IPVS, which these nodes do not use: {}. Who comes in there gets one task after the other",
+            "least-connections requires IPVS, which these nodes do not use: {}. Connections that arrive there are \
+             balanced round-robin",
             names.join(", ")
         )
     })

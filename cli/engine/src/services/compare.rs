@@ -1,4 +1,4 @@
-//! What a request would change of a service that is there, before anybody makes it.
+//! Dry runs for services: computes what a request would change, without applying it.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
 use crate::error::Result;
 
-/// A service as its user is told of it: as it is, and as it would be. The two are equal where nothing would change.
+/// A service's specification before and after a change, in Docker's format. The two are equal if nothing would change.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Comparison {
     pub(crate) before: docker::ServiceSpec,
@@ -40,7 +40,7 @@ impl Comparison {
     }
 }
 
-/// What the managers are asked for, of whom a service is to be so; `id` where there is one already.
+/// The create or update request that gives a service this specification; `id` is set if it already exists.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
@@ -58,17 +58,17 @@ pub(crate) fn change(id: Option<&str>, wanted: &docker::ServiceSpec) -> Result<C
     })
 }
 
-/// An image as a service is given it, for whoever names it in several.
+/// An image pinned for a service, reusable for several services that name it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PinnedImage {
     pub(crate) name: String,
     pub(crate) platforms: Vec<docker::Platform>,
-    /// What the user should know where no registry has told what it is.
+    /// A warning if no registry resolved it.
     pub(crate) warning: Option<String>,
 }
 
 impl PinnedImage {
-    /// Whether it may take the place of what a service has: a registry says what it is, or this node does. A mere tag may be
+    /// Whether it may replace a service's current image: a registry or this node resolved it. A bare tag could be
     /// anything.
     pub(crate) fn is_certain(&self) -> bool {
         self.warning.is_none() || self.name.contains('@')

@@ -1,4 +1,4 @@
-//! What holds where a service says nothing, for who asks to be told; and where it says what counts for nothing.
+//! Docker's defaults for unset fields of a service specification, and removal of settings that have no effect.
 
 use crate::convert::request_form::restart_policy;
 use skep_cluster::api::UpdateConfig;
@@ -31,7 +31,7 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
     }
 }
 
-/// Leaves out of a request what docker's daemon takes, and does nothing about. Returns what its user should know.
+/// Removes the settings that Docker's daemon accepts and ignores. Returns warnings.
 pub fn drop_unheeded(spec: &mut ServiceSpec) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(placement) = &mut spec.task_template.placement {

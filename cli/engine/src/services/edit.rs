@@ -1,7 +1,6 @@
-//! `service update`: changing a service's specification piece by piece. What is removed goes first, then what is added
-//! comes.
+//! `service update`: applies incremental edits to a service's specification. Removals are applied before additions.
 //!
-//! Called by whoever has a list of changes rather than a whole new specification.
+//! For callers that have a list of changes rather than a whole new specification.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -27,12 +26,12 @@ use crate::error::{Error, Result};
 /// In the place of a capability: those that were named so far are forgotten.
 const RESET: &str = "CAP_RESET";
 
-/// What goes from a list, and what comes to it.
+/// Removals from a list and additions to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change<Removed, Added> {
-    /// What goes, by what it is known.
+    /// The keys of the items to remove.
     pub removed: Vec<Removed>,
-    /// What comes; it takes the place of what is there already.
+    /// The items to add; they replace existing ones.
     pub added: Vec<Added>,
 }
 
@@ -113,7 +112,8 @@ pub struct Edit {
 }
 
 impl Swarm {
-    /// Changes a specification; networks are found by their names. Returns a warning for what is to go and is not there.
+    /// Applies an edit to a specification, resolving networks by name. Returns a warning for each removal that matches
+    /// nothing.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for what cannot be, such as two new mounts at one place, or a number of tasks
@@ -167,7 +167,7 @@ impl Edit {
         Ok(())
     }
 
-    /// Returns what was to be removed and is not there, in words; networks aside, which are named in two ways.
+    /// Returns descriptions of the removals that matched nothing, except networks, which have both names and ids.
     fn apply(&self, spec: &mut ServiceSpec) -> Result<Vec<String>> {
         let mut editor = Editor::default();
         editor.pairs("label", &mut spec.annotations.get_or_insert_default().labels, &self.labels);
@@ -288,7 +288,7 @@ impl Edit {
         editor.remove("device at", &mut container.devices, &self.devices.removed, |key, old| old.target == key);
         put(&mut container.devices, devices, |old, new| old.target == new.target);
         if self.security_opt.added.is_empty() && self.security_opt.removed.is_empty() {
-            // In another order they would be another container's.
+            // Reordering them would count as a change and replace the tasks.
             return Ok(());
         }
         let options = self.security_opt.added.iter().map(|option| security_option(option));
@@ -307,7 +307,7 @@ impl Edit {
     }
 }
 
-/// Changes lists, and notes what is to go and is not there. `what` is how a user reads of one of a list's items.
+/// Edits lists and records removals that match nothing. `what` names a list's items for the user.
 #[derive(Default)]
 struct Editor {
     missing: Vec<String>,
@@ -375,7 +375,7 @@ impl Editor {
     }
 }
 
-/// Takes a capability one step, as docker does: between dropped and added lies that nothing is said of it.
+/// Moves a capability one step, as Docker does: between dropped and added lies unspecified.
 fn shift(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
     let was_said = from.iter().any(|it| it == name);
     from.retain(|it| it != name);
@@ -411,7 +411,7 @@ fn subject(option: &str) -> &str {
     option.split_once(['=', ':']).map_or(option, |(subject, _)| subject)
 }
 
-/// What is there keeps its place: in another order, it would be another container's.
+/// Appends missing items and keeps the existing order: reordering would replace the tasks.
 fn add_missing(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
     for item in added {
         if !list.contains(&item) {
@@ -420,7 +420,7 @@ fn add_missing(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
     }
 }
 
-/// What comes takes the very place of what it replaces, for the same reason.
+/// Inserts items at the position of those they replace, for the same reason.
 fn put<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
     for new in added {
         let place = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());

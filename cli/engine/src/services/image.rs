@@ -1,4 +1,5 @@
-//! The image of a service: its tag pinned to a digest, its platforms recorded, credentials sent along if asked for.
+//! Resolves a service's image: pins its tag to a digest, records its platforms and attaches registry credentials if
+//! requested.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -25,19 +26,19 @@ pub struct Pinning {
     pub with_previous_auth: bool,
 }
 
-/// So long a registry has to say whether it takes a password.
+/// The timeout for checking credentials against a registry.
 const TRIAL_PATIENCE: Duration = Duration::from_secs(5);
 
-/// So many images are named to who has to choose one.
+/// The maximum number of candidate images listed in a warning.
 const CHOICES_MAX: usize = 3;
 
-/// An image that the nodes have of each other: its name with the digest by which they find it, and what it is made for.
+/// An image shared between nodes: its name with digest, and its platforms.
 type Shared = (Reference, Vec<Platform>);
 
 impl Swarm {
-    /// Pins the image. Where no registry has it, the image that is on this node is given to all, or else that of another, and
-    /// a warning says so. Is there none, or only one that a registry which is away for now may have replaced, the warning has
-    /// docker's words; the nodes then resolve the tag on their own.
+    /// Pins the image. If no registry has it, all nodes get this node's copy, or else another node's, with a warning.
+    /// If there is no copy, or only one that a temporarily unreachable registry may have replaced, returns Docker's
+    /// warning; each node then resolves the tag itself.
     ///
     /// # Errors
     /// The name is none, or the credentials cannot be read.
@@ -63,7 +64,7 @@ impl Swarm {
             Ok(resolved) => resolved,
             Err(error) => {
                 let name = reference.familiar();
-                tracing::info!(image = name, error = chain_of(&error), "not at a registry that answers");
+                tracing::info!(image = name, error = chain_of(&error), "cannot resolve the image at a registry");
                 note_refusal(container, &error);
                 let (shared, warning) = self.find_on_nodes(&reference, error.is_retryable()).await;
                 if let Some((pinned, platforms)) = shared {
@@ -117,8 +118,8 @@ impl Swarm {
         }
     }
 
-    /// An image that no registry gives, if there is one for all nodes, and what the user is told. With `is_away`, one that is here
-    /// from the tag's registry is none: that will tell the nodes soon whether there is a newer one.
+    /// Finds an image on the nodes that no registry provides; returns it and a warning. With `is_away`, a local image
+    /// pulled from the tag's registry is not used: the registry will soon tell the nodes whether there is a newer one.
     async fn find_on_nodes(&self, reference: &Reference, is_away: bool) -> (Option<Shared>, String) {
         let (engine, tag) = (self.engine().clone(), reference.clone());
         let known = aside(move || Ok(engine.runtime()?.images().is_of_registry(&tag)?));
@@ -129,7 +130,8 @@ impl Swarm {
             return (Some(shared), everywhere(&reference.familiar(), "this node"));
         }
         let found = self.client().seek_image(reference.canonical()).await.map_err(Error::from);
-        let found = found.inspect_err(|error| tracing::debug!(error = chain_of(error), "no other node is asked"));
+        let found = found
+            .inspect_err(|error| tracing::debug!(error = chain_of(error), "cannot search other nodes for the image"));
         judge(reference, found.unwrap_or_default())
     }
 
@@ -157,10 +159,10 @@ impl Swarm {
     }
 }
 
-/// What is to be had of images that other nodes have, and what the user is told.
+/// Chooses among the images that other nodes have; returns the choice and a warning.
 ///
-/// **A tag is believed of managers alone**, who may change every service anyway: a worker that was broken into could give its
-/// program to all nodes. By its digest, an image is the same whoever has it.
+/// **Only managers are trusted to resolve a tag**, as they can change every service anyway: a compromised worker could
+/// otherwise run its code on all nodes. An image named by digest is the same on any node.
 fn judge(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<Shared>, String) {
     let name = reference.familiar();
     let pinned = |places: ImagePlaces| Some((reference.with_digest(places.digest.parse().ok()?), places));
@@ -192,7 +194,7 @@ fn judge(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<Shared>, Str
     (None, warning)
 }
 
-/// A node that has an image, as it calls itself: whatever that is, it shall not be taken for words of ours.
+/// The name of a node that has the image, escaped because the node chooses it and could forge part of the message.
 fn holder(places: &ImagePlaces) -> String {
     let name = places.managers.first().or(places.here.first());
     name.map(|name| name.escape_debug().to_string()).unwrap_or_default()
@@ -230,8 +232,8 @@ fn named(container: &ContainerSpec) -> Result<Option<Reference>> {
     container.image.parse().map(Some).map_err(|error| Error::bad_argument(chain_of(&error)))
 }
 
-/// Has the managers told where it is the credentials that the registry has refused: other services of the account keep theirs.
-/// Returns whether it is.
+/// If the registry rejected the credentials, marks them for the managers, so that other services of the account keep
+/// theirs. Returns whether it did.
 fn note_refusal(container: &mut ContainerSpec, failure: &PullError) -> bool {
     let header = URL_SAFE.decode(&container.registry_auth).unwrap_or_default();
     if let PullError::Registry(RegistryError::Unauthorized { .. } | RegistryError::Denied { .. }) = failure

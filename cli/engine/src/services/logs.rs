@@ -1,4 +1,4 @@
-//! The output of a service's tasks, from all nodes, as a stream.
+//! `service logs`: streams the output of a service's tasks from all nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::reconnect::ask_again;
 use crate::time::timestamp;
 
-/// What is shorter and has no end of line is all that its program has said. A log cuts at 16 KiB, but not within a character.
+/// A shorter message without a newline is complete. The log splits lines at 16 KiB, on a character boundary.
 const PART_BYTES_MIN: usize = (16 << 10) - 4;
 /// A line that is longer comes in parts.
 const LINE_BYTES_MAX: usize = 1 << 20;
@@ -35,7 +35,7 @@ pub struct ReadServiceLogs {
 /// What comes of the output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceLog {
-    /// Something was said.
+    /// A line of output.
     Line(ServiceLogLine),
     /// Why lines are missing from here on, for the user.
     Notice(String),
@@ -58,7 +58,7 @@ pub struct ServiceLogLine {
     pub line: Vec<u8>,
 }
 
-/// Lines of a service or a task: what there is in order of time, then what comes. Dropped, nobody sends any more.
+/// The lines of a service or task: existing ones in time order, then new ones. Dropping the stream stops the senders.
 pub type ServiceLogs = BoxStream<'static, Result<ServiceLog>>;
 
 impl Swarm {

@@ -1,7 +1,7 @@
-//! Services of the swarm: make, look at, list, change, scale, roll back, remove; their tasks, their output, and how they
-//! get on.
+//! Swarm services: create, inspect, list, update, scale, roll back and remove, plus their tasks, logs and convergence
+//! progress.
 //!
-//! Requests and answers are docker's JSON; who edits what is there says what goes and what comes ([`edit`]).
+//! Requests and responses are Docker's JSON. Incremental updates list removals and additions ([`edit`]).
 
 mod check;
 pub(crate) mod compare;
@@ -43,10 +43,10 @@ use edit::Edit;
 use image::Pinning;
 pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
-/// How often a made-up name may be taken.
+/// How many generated names are tried if they are taken.
 const NAMES_MAX: usize = 10;
 
-/// How often a change may meet somebody else's.
+/// How often an update is attempted if it conflicts with concurrent updates.
 const CHANGES_MAX: usize = 6;
 
 /// Which services are asked for.
@@ -58,7 +58,7 @@ pub struct ListServices {
 }
 
 impl ListServices {
-    /// Refuses what cannot be read, before anybody is asked.
+    /// Validates the filters without contacting the swarm.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`].
@@ -85,19 +85,19 @@ pub struct Changed {
     pub warnings: Vec<String>,
 }
 
-/// Where a service's last change is led.
+/// An action on a service's last update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Back to what was before it, whether or not it is through.
+    /// Roll back to the previous specification, whether or not the update has completed.
     RollBack,
-    /// On, after the canary.
+    /// Continue the update after the canary.
     Promote,
-    /// Back, if it is not through.
+    /// Roll back, if the update has not completed.
     Abort,
 }
 
-/// Refuses what contradicts itself in a request to make a service, before a registry or a manager is asked.
+/// Validates a create request before any registry or manager is contacted.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
@@ -189,7 +189,7 @@ impl Swarm {
         Ok(docker::CreateResponse { id, warnings: (!warnings.is_empty()).then_some(warnings) })
     }
 
-    /// What the user should know who now wants the task with the fewest connections: not every node counts them.
+    /// The warning for a service that switches to least-connections, which not every node supports.
     async fn unbalanced(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
         let is_counted = |spec: &ServiceSpec| {
             spec.endpoint.as_ref().is_some_and(|endpoint| endpoint.balance() == Balance::LeastConnections)
@@ -306,7 +306,7 @@ impl Swarm {
             && spec.autoscale.is_none()
             && !edit.scales()
         {
-            // One that stops following its load keeps the tasks that it has.
+            // A service that stops autoscaling keeps its current number of tasks.
             mode.replicas = skep_cluster::model::Service::from(service.clone()).scaled(mode.replicas);
         }
         let turned_round = check::turned_round(spec).filter(|_| check::turned_round(&present).is_none());
@@ -331,7 +331,7 @@ impl Swarm {
             .collect())
     }
 
-    /// Changes a service's specification; what somebody else changed meanwhile is read again, and edited again.
+    /// Updates a service's specification; after a version conflict, reads it again and reapplies the edit.
     async fn change_service(
         &self,
         name: &str,
@@ -356,7 +356,7 @@ impl Swarm {
     /// Says how many tasks a service is to have.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a service that follows the nodes.
+    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a global service.
     pub async fn scale_service(&self, name: &str, replicas: u64) -> Result<Changed> {
         let scaled = self.change_service(name, Purpose::Scale, async |_, spec| match &mut spec.mode {
             Some(service_spec::Mode::Replicated(mode)) => {
@@ -381,7 +381,7 @@ impl Swarm {
         Ok(Changed { id: scaled.id, warnings: warning.into_iter().collect() })
     }
 
-    /// Leads a service's last change forwards or back.
+    /// Promotes, aborts or rolls back a service's last update.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] if it was never changed, [`ErrorKind::Conflict`] if there is no
@@ -464,7 +464,7 @@ impl Swarm {
     }
 }
 
-/// A change of the service as it was seen.
+/// An update request for the observed version of the service.
 fn of_version(seen: &Service) -> UpdateServiceRequest {
     let version = seen.meta.unwrap_or_default().version;
     UpdateServiceRequest { r#ref: seen.id.clone(), version, ..UpdateServiceRequest::default() }
@@ -476,7 +476,7 @@ fn previous<'a>(service: &'a Service, name: &str) -> Result<&'a ServiceSpec> {
     service.previous_spec.as_ref().ok_or_else(missing)
 }
 
-/// Has the nodes log in to registries as another specification has them.
+/// Copies the registry credentials from another specification.
 fn keep_login(spec: &mut ServiceSpec, other: &ServiceSpec) {
     let other = other.task.as_ref().and_then(|task| task.container.as_ref());
     let (auth, login) =

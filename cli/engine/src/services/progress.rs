@@ -1,6 +1,6 @@
-//! How a service gets to be as it was asked for, as a stream of events that whoever waits can show.
+//! Tracks a service's convergence as a stream of progress events for a waiting client to display.
 //!
-//! What a task is worth is the managers' own word ([`skep_cluster::model`]). Pure but for the methods of [`Swarm`].
+//! Tasks are judged by the managers' own logic ([`skep_cluster::model`]). No I/O except in the methods of [`Swarm`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::reconnect::ask_again;
 use crate::time::{rfc3339, timestamp};
 
-/// How often the remaining seconds are told anew.
+/// How often the remaining seconds are reported.
 const TICK: Duration = Duration::from_millis(200);
 
 /// Steps on the way of a task until it runs.
@@ -39,11 +39,11 @@ const JOB_STEPS: usize = 10;
 pub enum Event {
     /// The update failed and is undone: why.
     RollingBack(String),
-    /// How the update of a service stands that comes after others: for which it waits.
+    /// The update status of a service with dependencies: which one it is waiting for.
     Updating(String),
     /// A global service has no tasks yet.
     NoTasks,
-    /// How each task stands.
+    /// The progress of each task.
     Tasks(Tasks),
     /// So many of the tasks that should run do.
     Overall {
@@ -83,7 +83,7 @@ pub struct JobProgress {
     pub active: Option<(usize, usize)>,
 }
 
-/// The tasks that count, one for each place.
+/// The current task of each slot or node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tasks {
     /// How many should run.
@@ -96,7 +96,7 @@ pub struct Tasks {
     pub tasks: Vec<Progress>,
 }
 
-/// How one task stands.
+/// The progress of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The number of its slot, so that they sort, or the id of its node.
@@ -139,10 +139,10 @@ impl Swarm {
         .boxed())
     }
 
-    /// All of a service, and then what changes; all again when another manager leads.
+    /// Streams a service's full state, then changes; the full state again after a leader change.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`]; the last item, where nobody leads for long.
+    /// [`ErrorKind::NotFound`]; as the last item, if there is no leader for a long time.
     pub(super) async fn watch_changes(
         &self,
         service: &str,
@@ -170,8 +170,8 @@ impl Swarm {
         Ok(watched.boxed())
     }
 
-    /// Those of these services for which there is something to be waited for, or to be told: the tasks of the others are done, or
-    /// have run for their monitor time already.
+    /// The services that still need waiting for or reporting on. The tasks of the others have completed, or have
+    /// already run for their monitor period.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::NotAManager`].
@@ -191,7 +191,7 @@ impl Swarm {
     }
 }
 
-/// What the managers have told of a service, in the model's terms.
+/// The observed state of a service, as model types.
 #[derive(Debug, Default)]
 struct Seen {
     /// None before anything was told, and once it was removed.
@@ -201,7 +201,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// Takes up what is new.
+    /// Applies a watch message.
     fn take(&mut self, message: WatchServiceResponse) {
         // Managers of earlier releases tell everything each time.
         if !message.changes {
@@ -218,7 +218,7 @@ impl Seen {
         let (Some(service), mut convergence) = (&self.service, Convergence::default()) else { return false };
         let Ok(has_ended) = convergence.step(self, Instant::now(), &mut VecDeque::new()) else { return false };
         let monitor = monitor(service, convergence.rolling_back);
-        // A program that keeps failing runs, too, now and then.
+        // A task in a crash loop is also running now and then.
         let has_lasted = |task: &&Task| {
             timestamp(task.status.applied_at_ns)
                 .is_some_and(|since| now.duration_since(since).unsigned_abs() >= monitor)
@@ -261,7 +261,7 @@ impl Follower {
             if self.ended {
                 return None;
             }
-            // What was seen before is told before.
+            // Deliver earlier events before the error.
             if let Some(failure) = self.failure.take() {
                 self.ended = true;
                 return Some(Err(failure));
@@ -292,7 +292,7 @@ impl Follower {
     }
 }
 
-/// What has to be remembered between two looks at a service.
+/// State carried between two observations of a service.
 #[derive(Debug, Default)]
 struct Convergence {
     converged_at: Option<Instant>,
@@ -387,7 +387,7 @@ impl Convergence {
             Mode::Replicated(replicas) => Some(service.scaled(replicas)),
             _ => None,
         };
-        // Nobody but the orchestrator knows on which nodes there should be one: it makes all of them at once.
+        // Only the orchestrator knows which nodes should have a task; it creates all of them at once.
         let expected = replicas.map_or(newest.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
         let running = newest.values().filter(|task| task.is_wanted() && task.state() == TaskState::Running).count();
         let on_nodes = replicas.is_none();
@@ -403,8 +403,8 @@ impl Convergence {
     }
 }
 
-/// How far a service has come that gets more tasks while its canary waits. Old ones that keep failing are not waited for: the
-/// canary may be their cure.
+/// The progress of a service that scales up while its canary waits. Old tasks that keep failing are not waited for: the
+/// canary may fix them.
 fn growth(service: &Service, seen: &Seen) -> Option<Event> {
     let Mode::Replicated(replicas) = service.spec.mode else { return None };
     let expected = usize::try_from(service.scaled(replicas)).unwrap_or(usize::MAX);
@@ -434,7 +434,7 @@ fn are_all_old(service: &Service, seen: &Seen) -> bool {
     wanted().next().is_some() && wanted().all(stays)
 }
 
-/// Whether it has ended by itself or with its node, and its restart policy has no other follow it.
+/// Whether the task ended by itself or with its node, and its restart policy will not replace it.
 fn has_ended_for_good(service: &Service, task: &Task) -> bool {
     let is_limited = task.spec.restart.is_some_and(|it| it.condition != RestartCondition::Any || it.max_attempts > 0);
     let runs_once = task.slot > 0 && task.spec.restart.is_some_and(|it| it.condition == RestartCondition::None);
@@ -443,7 +443,7 @@ fn has_ended_for_good(service: &Service, task: &Task) -> bool {
     has_ended && !task.is_wanted() && is_limited && task.spec == service.spec.task
 }
 
-/// Whether all is well with a service of which nothing more is to be expected.
+/// Returns an error if a service that will not change any more ended in a bad state.
 fn check_end(service: &Service, seen: &Seen) -> Result<()> {
     if are_all_old(service, seen) {
         return Err(Error::conflict("no task is updated until its node takes tasks again: see `skep node ls`"));
@@ -453,12 +453,12 @@ fn check_end(service: &Service, seen: &Seen) -> Result<()> {
             (&task.id, if task.status.err.is_empty() { "it had to leave its node" } else { &task.status.err });
         if let Some(reason) = reason.strip_prefix(NOT_ADJUSTED) {
             return Err(Error::conflict(format!(
-                "task {id} runs on as it was: {reason}; change that, or roll it back"
+                "task {id} still runs with its old settings: {reason}; change that, or roll it back"
             )));
         }
         if task.state() != TaskState::Complete && has_ended_for_good(service, task) {
             return Err(Error::conflict(format!(
-                "task {id} has failed, and its restart policy wants no other: {reason}"
+                "task {id} has failed, and its restart policy does not restart it: {reason}"
             )));
         }
     }

@@ -1,7 +1,8 @@
-//! `POST /services/ID/update`: a whole specification in the place of the one that its writer has read.
+//! `POST /services/ID/update`: replaces a service's whole specification with one that the client has read and modified.
 //!
-//! Docker's clients write back what they have read without what they do not know of: that stays. What comes back as it was
-//! told stays as it is stored, defaults being told where nothing was said; or tasks would be replaced for nothing.
+//! Docker's clients drop the fields that they do not know when they write back; those are preserved. A part that comes
+//! back unchanged keeps its stored form, because `inspect` fills in defaults and storing them would replace the tasks
+//! needlessly.
 
 use skep_cluster::api::{ServiceSpec, UpdateServiceRequest};
 use skep_image::PullOptions;
@@ -65,7 +66,7 @@ impl Swarm {
     }
 }
 
-/// What is asked for by somebody who has read what is there.
+/// The specification that results when a client writes back what it has read.
 pub(super) fn replaced(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Result<ServiceSpec> {
     let told = service_to_docker::spec(Some(present));
     let mut asked = asked.clone();
@@ -75,7 +76,7 @@ pub(super) fn replaced(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Re
     Ok(spec)
 }
 
-/// Fills in what is left out of what was told.
+/// Copies the fields that the request omits from the current specification.
 macro_rules! keep {
     ($asked:expr, $told:expr, $($field:ident)+) => {$(
         if $asked.$field.is_none() {
@@ -84,7 +85,7 @@ macro_rules! keep {
     )+};
 }
 
-/// Keeps what docker has no words for.
+/// Preserves skep's own fields, which Docker does not have.
 fn keep_unknown(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
     keep!(asked, told, schedule autoscale rebalance rebalance_parallelism after volume_affinity);
     keep_unknown_of_tasks(&mut asked.task_template, &told.task_template);
@@ -132,7 +133,7 @@ fn keep_unknown_of_tasks(asked: &mut docker::TaskSpec, told: &docker::TaskSpec) 
         keep_versions(&mut asked.secrets, &told.secrets);
         keep_versions(&mut asked.configs, &told.configs);
     }
-    // Who speaks of swappiness knows of swap, too.
+    // A client that sends swappiness also knows the swap field.
     if let (Some(asked), Some(told)) = (&mut asked.resources, &told.resources)
         && asked.memory_swappiness.is_none()
     {
@@ -165,7 +166,7 @@ fn keep_versions(asked: &mut Option<Vec<docker::FileReference>>, told: &Option<V
     }
 }
 
-/// Keeps how something is stored that is told as before.
+/// Keeps the stored form of the parts whose Docker form is unchanged.
 fn keep_stored(spec: &mut ServiceSpec, present: &ServiceSpec, told: &docker::ServiceSpec) {
     let now = service_to_docker::spec(Some(spec));
     if now.update_config == told.update_config {

@@ -1,4 +1,4 @@
-//! Tasks of the swarm: look at one, list many.
+//! Inspects and lists swarm tasks.
 
 use std::collections::BTreeMap;
 
@@ -93,8 +93,8 @@ impl Swarm {
         Ok(task)
     }
 
-    /// The tasks that are asked for, for programs: services and nodes may be named in any way, and have to be there. Whoever
-    /// follows an update asks for those only that it need not replace, by `_up-to-date`.
+    /// Lists tasks for API clients. Services and nodes may be given by name or id, and must exist. A client that
+    /// follows an update uses the `_up-to-date` filter to get only the tasks that need no replacement.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotFound`],
@@ -129,7 +129,8 @@ impl Swarm {
         Ok(found)
     }
 
-    /// The tasks that are as their services want them; `services` are theirs, or none were asked for.
+    /// The tasks that match their service's current specification. `services` are the tasks' services; if empty, all
+    /// are fetched.
     async fn current(&self, tasks: Vec<api::Task>, services: Vec<api::Service>) -> Result<Vec<api::Task>> {
         let services = match services.is_empty() {
             true => self.client().list_services(ListServicesRequest {}).await?.services,
@@ -149,7 +150,7 @@ impl Swarm {
         Ok(tasks.into_iter().filter(is_current).collect())
     }
 
-    /// Says more of the networks of tasks than which they are.
+    /// Replaces the network ids in tasks by full network objects.
     async fn name_networks(&self, tasks: &mut [Task]) -> Result<()> {
         if tasks.iter().all(|task| task.networks_attachments.is_none()) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Ways into the containers of a service's tasks, on whichever nodes they run.
+//! Exec, attach, port forwarding and file copy for a task's container, tunnelled to the node that runs it.
 //!
 //! A task is named SERVICE, SERVICE.SLOT, SERVICE.NODE (of a global service), or as `service ps` names it. Of a service, it
 //! is the running task in the lowest slot.
@@ -25,12 +25,12 @@ pub struct TaskSession {
     pub session: Session,
     /// What the user should know about the start.
     pub warnings: Vec<String>,
-    /// Carries what is said over it, for as long as it is polled; ends after the session.
+    /// Relays the session's data while it is polled; ends after the session.
     pub carrying: BoxFuture<'static, ()>,
 }
 
 impl Swarm {
-    /// Runs a program in the container of a task. It is hung up on when the session goes without having left it.
+    /// Runs a process in a task's container. The process gets a hangup if the session ends without detaching.
     ///
     /// # Errors
     /// [`Error::InTask`] with docker's words and exit code; [`ErrorKind::NotFound`],
@@ -113,7 +113,7 @@ async fn copied<T: Send + 'static>(
     // Cancel safe: the other one is polled on, unless there is nothing left to be done.
     tokio::select! {
         carried = &mut carrying => {
-            // What went wrong there is why it does not go on here.
+            // A remote error is the cause of any local one, so report it first.
             carried?;
             working.await
         }
@@ -147,7 +147,7 @@ fn program(options: ExecOptions, detached: bool) -> TunnelProgram {
     }
 }
 
-/// Makes a session of a tunnel whose bytes are one's.
+/// Creates a session over a tunnel that carries the session protocol.
 fn carried(tunnel: Tunnel) -> Result<TaskSession> {
     let (near, far) = pair()?;
     let (reasons, broken) = channel();
@@ -179,7 +179,8 @@ impl FarEnd for Remote {
 
     fn after_hang_up(&self) -> skep_runtime::Result<i32> {
         let broken = self.broken.lock().unwrap_or_else(PoisonError::into_inner);
-        let reason = broken.recv().unwrap_or_else(|_| "the process that minded it on its node was killed".to_owned());
+        let reason =
+            broken.recv().unwrap_or_else(|_| "the process that supervised it on its node was killed".to_owned());
         Err(skep_runtime::Error::Refused(format!("the program was lost: {reason}")))
     }
 }

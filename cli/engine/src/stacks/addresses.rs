@@ -1,7 +1,8 @@
-//! Addresses that a file gives its services: each is the one at which all tasks of its service are reached. Pure.
+//! Validates and reserves the static addresses that a Compose file gives its services. Each becomes the service's
+//! virtual IP. No I/O.
 //!
-//! A network that the stack makes keeps them as auxiliary addresses by their services' names. Else the tasks and the nodes that
-//! come first would be given them.
+//! A network created by the stack reserves them as auxiliary addresses, named after their services. Otherwise tasks and
+//! nodes that come first would be assigned them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use crate::docker::network::CreateRequest;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
 
-/// Refuses addresses that two services are to have, or that their network has not.
+/// Rejects an address that is used by two services or lies outside its network.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line.

@@ -1,4 +1,4 @@
-//! Carrying a plan out, step by step.
+//! Deploys a stack by applying its plan step by step.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::services::image::Pinning;
 /// How long the tasks of a stack that was removed may take to leave its networks.
 const REMOVAL_PATIENCE: Duration = Duration::from_secs(120);
 
-/// What is being done, in docker's words.
+/// A progress message about a step, worded like Docker's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
     verb: &'static str,
@@ -52,12 +52,11 @@ pub struct Deployed {
 }
 
 impl Swarm {
-    /// Carries a plan out. `tell` hears of each step before it is taken. What others have changed since it was made is not
-    /// overwritten.
+    /// Applies a plan, calling `tell` before each step. Changes that others made after planning are not overwritten.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] before anything is done, where the swarm would refuse a step. Later, what the swarm says: what
-    /// was done by then stays, and the same again goes on from there.
+    /// [`ErrorKind::BadArgument`] before anything is changed, if the swarm would reject a step. Later, any swarm error:
+    /// completed steps remain, and a repeated deploy resumes from there.
     pub async fn deploy_stack(
         &self,
         plan: Plan,
@@ -96,8 +95,9 @@ impl Swarm {
         Ok(deployed)
     }
 
-    /// A network, a secret or a config; returns the services that get another version. Those that are changed `later` get it
-    /// then, in one update: a rollback leads to what was deployed before, and not to half of this.
+    /// Applies a network, secret or config step; returns the services that get a new version of it. Services changed
+    /// `later` get it in that same update, so that a rollback returns to the previous deployment and not to half of
+    /// this one.
     async fn make_needed(&self, step: &Step, later: &[Step], tell: &mut dyn FnMut(Told)) -> Result<Vec<String>> {
         match &step.asked {
             Asked::Network(request) => {
@@ -167,8 +167,8 @@ impl Swarm {
     }
 }
 
-/// The version that the change of a service names: the one that was planned with, by which the managers refuse to overwrite what
-/// others have changed since; or what another secret or config has made of that, as the deploy has brought some itself.
+/// The version to send with a service update. It is the planned one, so that the managers reject the update if others
+/// changed the service; or the current one if only secret or config versions differ, which this deploy causes itself.
 fn seen_version(planned: &Service, present: Option<&Service>) -> u64 {
     let asked = |service: &Service| {
         let mut spec = service.spec.clone();

@@ -1,4 +1,4 @@
-//! What a project asks of the swarm, in the order in which it is made.
+//! The desired state of a stack: the networks, secrets, configs and services of a Compose project, in creation order.
 
 use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::{Project, Warning};
@@ -52,7 +52,7 @@ fn networks(project: &Project, wanted: &mut Wanted) {
             // Else a bridge would be made on this machine alone.
             let scope = Some("swarm".to_owned());
             let mut request = CreateRequest { scope, ..network(asked, labels, "overlay") };
-            // Files say so that were written for one machine, where it is the usual one.
+            // Files written for a single host name `bridge`, the default there.
             if request.driver == "bridge" {
                 "overlay".clone_into(&mut request.driver);
                 let is_of_bridges = |option: &String| option.starts_with("com.docker.network.bridge.");
@@ -65,7 +65,7 @@ fn networks(project: &Project, wanted: &mut Wanted) {
             wanted.external_networks.push(asked.name.clone());
         }
     }
-    // Else a subnet might be chosen for one that the next names.
+    // Explicit subnets first, or an automatic allocation could take one of them.
     wanted.networks.sort_by_key(|request| request.ipam.iter().flat_map(|ipam| &ipam.config).flatten().next().is_none());
 }
 

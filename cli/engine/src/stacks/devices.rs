@@ -1,4 +1,4 @@
-//! The devices of a service's tasks, by the paths and the names that they have on their nodes. Pure.
+//! Converts a Compose service's devices and GPU requests to the host paths and CDI names that its tasks use. No I/O.
 
 use skep_common::names::is_cdi_device;
 use skep_compose::model::{DeviceRequest, Service};
@@ -12,22 +12,22 @@ use crate::error::Result;
 /// More graphics cards than any node has.
 const COUNT_MAX: i64 = 1024;
 
-/// Warns of what a request says beside the names of its devices, which is all that tasks have.
+/// Warns about the parts of a request other than device names, which tasks do not support.
 pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     for (path, requests) in requests(key, service) {
         for request in requests {
             let options =
                 request.options.keys().map(|option| format!("not in a swarm: devices have no option {option:?}"));
             warnings.extend(options.map(|words| project.warning(&path, words)));
-            // Who names a device himself knows what it can do.
+            // With explicit CDI names, the user has already chosen suitable devices.
             let unknown = unknown(request).filter(|_| driver(request) != "cdi");
-            let unknown = unknown.map(|word| format!("no graphics card is asked whether it can do {word:?}"));
+            let unknown = unknown.map(|word| format!("the GPU capability {word:?} is not checked"));
             warnings.extend(unknown.map(|words| project.warning(&path, words)));
         }
     }
 }
 
-/// Graphics cards are devices as others, by the names that their maker's files have for them.
+/// The service's devices. GPUs are ordinary devices, named as in their vendor's CDI files.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line, for what no node can have.
@@ -57,7 +57,7 @@ fn driver(request: &DeviceRequest) -> &str {
     request.driver.as_deref().unwrap_or_default()
 }
 
-/// What is asked for that graphics cards do not say of themselves.
+/// The requested capabilities that are not known GPU capabilities.
 fn unknown(request: &DeviceRequest) -> impl Iterator<Item = &String> {
     request.capabilities.iter().filter(|word| !GPU_CAPABILITIES.contains(&word.as_str()))
 }
@@ -70,7 +70,7 @@ fn names(request: &DeviceRequest) -> Result<Vec<String>, String> {
         }
         ("", None) => "nvidia",
         (maker @ ("amd" | "cdi" | "nvidia"), _) => maker,
-        (other, _) => return Err(format!("unknown driver {other:?}: it is amd, cdi or nvidia")),
+        (other, _) => return Err(format!("unknown driver {other:?}: use amd, cdi or nvidia")),
     };
     let ids = match (request.device_ids.as_slice(), request.count) {
         ([], _) if maker == "cdi" => return Err("the driver cdi needs the devices' names, in device_ids".to_owned()),

@@ -1,5 +1,5 @@
-//! What of a plan would be refused, and which secrets and configs hold something else: the managers try it on a copy of what they
-//! have, before anything is done.
+//! Dry run of a plan: the managers apply it to a copy of their state, to find the steps they would reject and the
+//! secrets and configs whose content changes.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::{ErrorKind, blobs, networks};
 const BYTES_MAX: usize = 7 << 20;
 
 impl Swarm {
-    /// Says of each step why it would be refused, and of secrets and configs what another content does.
+    /// Records why each step would be rejected, and the effects of changed secrets and configs.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
@@ -52,8 +52,8 @@ impl Swarm {
         }
         let request = TryChangesRequest { trials };
         if request.encoded_len() > BYTES_MAX {
-            let words = "the plan is too large to be tried: what the managers refuse, and which secrets and configs hold \
-                         something else, shows when it is carried out";
+            let words = "the plan is too large to be tried: rejected steps and changed secrets and configs will only \
+                         show when it is applied";
             plan.warnings.push(words.to_owned());
             return Ok(());
         }
@@ -77,7 +77,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// Says what configs have held that are to hold something else; of secrets nobody is told.
+    /// Adds the old content of changed configs to the plan. Secret contents are never returned.
     async fn show_configs(&self, plan: &mut Plan) -> Result<()> {
         for step in &mut plan.steps {
             let Asked::Blob(kind @ BlobKind::Config, _, Some(present)) = &step.asked else { continue };
@@ -95,7 +95,7 @@ impl Swarm {
 /// [`ErrorKind::BadArgument`].
 pub(super) fn changed_blob(kind: BlobKind, present: &Blob, spec: &BlobSpec) -> Result<UpdateBlobRequest> {
     let request = blobs::respecified(kind, present, present.version.index, spec)?;
-    // Beside labels, nothing would mean what it holds already.
+    // Empty data would mean "keep the current content".
     match request.data.is_empty() {
         true => Err(Error::bad_argument(format!("{kind} data must be larger than 0 bytes"))),
         false => Ok(request),

@@ -1,5 +1,5 @@
-//! A plan in a file, to be carried out later as it was shown: with everything that is asked of the swarm, images by their digests,
-//! and what secrets hold.
+//! The saved plan file of `stack plan --out`, to be applied later exactly as shown. It holds every request to the
+//! swarm, image digests and the contents of secrets.
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
@@ -14,7 +14,7 @@ use crate::docker::network::CreateRequest;
 use crate::docker::service::ServiceSpec;
 use crate::error::{Error, Result};
 
-/// Another one for each change by which older programs would read something else, or newer ones would.
+/// The format version. Increment it for any change that older or newer releases would read differently.
 const FORMAT: u32 = 1;
 
 /// What every format begins with.
@@ -60,12 +60,12 @@ fn both<T>(secrets: Vec<T>, configs: Vec<T>) -> Vec<(BlobKind, T)> {
 }
 
 fn damaged() -> Error {
-    Error::bad_argument("the file is no plan, or a damaged one: make it again by `skep stack plan --out`")
+    Error::bad_argument("the file is not a plan, or is damaged: create it again with `skep stack plan --out`")
 }
 
 impl Prepared {
-    /// The text of a file from which [`Prepared::read`] makes the same again, if `plan` is what comes of it now. It holds what
-    /// secrets do.
+    /// Serializes to a file that [`Prepared::read`] restores; `plan` must be its current plan. The text includes the
+    /// contents of secrets.
     ///
     /// # Errors
     /// It cannot be written as JSON.

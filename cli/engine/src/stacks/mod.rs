@@ -1,4 +1,4 @@
-//! Stacks: what a Compose file describes, in the swarm. Planned first, then carried out step by step.
+//! Stacks: deploys a Compose file to the swarm. A plan is computed first, then applied step by step.
 //!
 //! ```text
 //! Project ─ wanted ─┐
@@ -7,11 +7,11 @@
 //! swarm ── state ───┘
 //! ```
 //!
-//! Names and labels are docker's, so that whoever looks for a stack finds it.
+//! Names and labels are Docker's, so that other tools find the stack.
 //!
 //! Invariants:
-//! - **What is as its file says is not touched**: no transaction, no task replaced.
-//! - **A plan has an index**, which is another one when the stack or the file has changed since.
+//! - **Objects that already match the file are not touched**: no transaction, no task replaced.
+//! - **A plan has an index**, which changes when the stack or the file changes.
 
 mod addresses;
 mod deploy;
@@ -88,7 +88,7 @@ pub struct DeployStack {
     pub with_registry_auth: bool,
 }
 
-/// What a stack is to be: everything that is asked of the swarm, with images as registries have them now.
+/// The desired state of a stack: all requests to the swarm, with images pinned as the registries resolve them now.
 #[derive(Debug, Clone)]
 pub struct Prepared {
     stack: String,
@@ -126,7 +126,7 @@ pub fn check_name(name: &str) -> Result<()> {
     }
 }
 
-/// What belongs to a stack.
+/// Filters that select the objects of a stack.
 pub fn of_stack(name: &str) -> Filters {
     let mut filters = Filters::default();
     filters.add("label", format!("{NAMESPACE}={name}"));
@@ -161,14 +161,14 @@ impl Swarm {
         check_name(&project.name)?;
         let mut wanted = desired::wanted(project)?;
         let state = self.stack_state(&project.name).await?;
-        // Before anybody waits for a registry.
+        // Fail before waiting for a registry.
         state.check_external(&wanted)?;
         self.check_built(project).await?;
         self.pin(&mut wanted, &state, how.resolve, registries).await?;
         Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted })
     }
 
-    /// Refuses services of which only this machine can have the image, where it has none.
+    /// Rejects services that have only `build` if their image is missing on this host.
     async fn check_built(&self, project: &skep_compose::Project) -> Result<()> {
         let built = project.services.iter().filter(|(_, service)| service.image.is_none());
         let built: Vec<(String, String)> =

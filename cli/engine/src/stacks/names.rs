@@ -1,10 +1,12 @@
-//! What a stack's services are called on their networks: as the file calls them, and as it says that others call them. Pure.
+//! The network aliases of a stack's services: their own names from the Compose file, and the names that `links` give
+//! them. No I/O.
 
 use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::model::Service;
 use skep_compose::{Project, Warning};
 
-/// The names of a service on a network, by its key. A link's is for everybody there, and so only given where it means nobody else.
+/// The aliases of a service on a network. A link alias is visible to the whole network, so it is added only if it names
+/// no other service.
 pub(super) fn on(project: &Project, key: &str, network: &str) -> Vec<String> {
     let service = project.services.get(key).filter(|service| service.networks.contains_key(network));
     let Some(service) = service else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! What deploying a stack, or changing a service, would do: pure, from what is wanted and what is there.
+//! Computes the plan for deploying a stack or changing a service: a pure diff of desired and current state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ const IMAGE: &str = "TaskTemplate.ContainerSpec.Image";
 /// What a secret or a config holds.
 pub(super) const DATA: &str = "Data";
 
-/// Digits of an index: as many as nobody meets twice.
+/// Hex digits of an index: enough to make collisions negligible.
 const INDEX_LENGTH: usize = 16;
 
 /// What deploying a stack does, or changing one service.
@@ -121,7 +121,7 @@ pub enum Action {
     Replace,
     /// It goes.
     Remove,
-    /// Whether it changes, only the managers can tell, and they have not: nobody else is shown what a secret holds.
+    /// Unknown whether it changes: only managers can read a secret's content, and they have not compared it.
     Compare,
 }
 
@@ -137,7 +137,8 @@ pub struct Change {
     pub after: Value,
 }
 
-/// What the swarm is asked for; with what was there when it was planned, so that nobody's change since is overwritten.
+/// The request of a step, with the object as it was at planning time, so that later changes by others are not
+/// overwritten.
 #[derive(Debug, Clone)]
 pub(super) enum Asked {
     Nothing,
@@ -149,7 +150,7 @@ pub(super) enum Asked {
 }
 
 impl Step {
-    /// Notes why the swarm will not do it, if nothing else was noted before.
+    /// Records why the swarm would reject the step, unless a reason is already recorded.
     pub(super) fn refuse(&mut self, words: String) {
         self.refused.get_or_insert(words);
         if self.action == Action::Compare {
@@ -164,14 +165,14 @@ impl Plan {
         self.steps.is_empty()
     }
 
-    /// Settles which secrets and configs hold something else, by what the managers tell of each step. Returns the ids of the
-    /// services whose tasks that replaces.
+    /// Records which secrets and configs change content, from the managers' result for each step. Returns the ids of
+    /// the services whose tasks are replaced as a result.
     pub(super) fn compared(&mut self, told: Vec<NewVersion>) -> BTreeSet<String> {
         let (mut told, mut services) = (told.into_iter(), BTreeSet::new());
         self.steps.retain_mut(|step| {
             let told = told.next().unwrap_or_default();
             let Asked::Blob(kind, spec, Some(present)) = &step.asked else { return true };
-            // Of what is refused there is nothing to tell, and leaders of earlier releases tell nothing.
+            // Rejected steps have no result, and leaders of earlier releases return none.
             if told.number == 0 {
                 return true;
             }
@@ -243,7 +244,7 @@ impl Plan {
             if let Some(tasks) = replaced.remove(&step.name).filter(|tasks| !tasks.is_empty()) {
                 (step.tasks, step.action) = (tasks, Action::Replace);
                 let spec = specs.get(&Some(step.name.as_str()));
-                // A job begins anew as a whole.
+                // A job restarts as a whole.
                 if let Some(spec) = spec.filter(|spec| !is_job(spec)) {
                     let update = spec.update_config.clone().unwrap_or_default();
                     step.parallelism = Some(update.parallelism.unwrap_or(1));
@@ -254,7 +255,7 @@ impl Plan {
     }
 }
 
-/// What is to be said of a job that is updated, however little changes of it.
+/// The warning for a job that is updated: it runs again, however small the change.
 pub(super) fn runs_again(spec: &ServiceSpec) -> Option<String> {
     let name = spec.name.as_deref().unwrap_or_default();
     (is_job(spec) && spec.schedule.is_none()).then(|| format!("{name} is a job: it runs again"))
@@ -297,7 +298,7 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
         let present = state.blobs(kind).get(spec.name.as_deref().unwrap_or_default());
         plan.steps.push(blob(kind, spec, present));
     }
-    // First: others may be going to have their ports and addresses.
+    // Removals come first: other services may be about to take their ports and addresses.
     for name in left {
         let id = state.services.get(&name).map(|service| service.id.clone()).unwrap_or_default();
         plan.steps.push(step(Kind::Service, name, Action::Remove, Asked::Removal(id)));
@@ -413,7 +414,7 @@ fn differences(path: &str, before: &Value, after: &Value, found: &mut Vec<Change
     }
 }
 
-/// Of everything that the plan depends on, but for what secrets hold: who sees the index could try words.
+/// A hash of everything that the plan depends on, except the contents of secrets, which could be guessed from it.
 fn index(stack: &str, wanted: &Wanted, left: &[String], state: &State) -> String {
     let services: Vec<_> = state.services.values().map(|service| (&service.id, &service.spec)).collect();
     let networks = state.networks.values().filter(|network| belongs(network.labels.as_ref(), stack));

@@ -1,4 +1,4 @@
-//! `stack rm`.
+//! `stack rm`: removes a stack's services, secrets, configs and networks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::networks::ListNetworks;
 use crate::services::ListServices;
 use crate::services::tasks::{ListTasks, ListedTask};
 
-/// How often it is looked whether tasks have ended.
+/// How often to poll for the end of tasks.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// What came of removing a stack.
@@ -93,7 +93,7 @@ impl RemovedStack {
     fn note(&mut self, done: Result<()>) {
         self.count += 1;
         match done {
-            // Somebody else was faster.
+            // Not found means that another client removed it first.
             Err(error) if error.kind() != ErrorKind::NotFound => self.failures.push(error),
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! What changing a single service would do, as a plan of one step.
+//! Dry run of a change to a single service, as a plan with one step.
 
 use skep_image::{PullError, PullOptions};
 

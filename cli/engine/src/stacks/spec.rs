@@ -1,7 +1,7 @@
-//! From a service of a Compose file to what is asked of the swarm, in docker's names and labels. Pure.
+//! Converts a Compose service to a swarm service specification, with Docker's names and labels. No I/O.
 //!
-//! What a swarm does not have is refused where a service would not be what its file says, and warned of where it would only miss
-//! something; both by name, with the line.
+//! A key that a swarm does not support is an error if the service would differ from its file, and a warning if it would
+//! only lack a feature. Both name the key and its line.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ use crate::services::drop_unheeded;
 const REFUSED: &[(&str, &str)] = &[
     ("credential_spec", "it is for containers of Windows"),
     ("external_links", "there are no links in a swarm: put both services on a network that is external"),
-    ("pre_start", "tasks have nothing before them: make it a service of its own, and let this one depend on it"),
+    ("pre_start", "tasks have no pre-start hooks: make it a service of its own, and let this one depend on it"),
     ("provider", "nothing but containers can be a service"),
     ("use_api_socket", "mount /var/run/docker.sock as a volume"),
     ("volumes_from", "tasks may be on different nodes: name the volumes"),
@@ -40,8 +40,8 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("annotations", "tasks have none"),
     ("attach", "it is for `skep compose up`: see `skep service logs`"),
     ("blkio_config", "there are no such limits for tasks"),
-    ("cgroup", "tasks have the usual one"),
-    ("cgroup_parent", "tasks have the swarm's"),
+    ("cgroup", "tasks use the default cgroup namespace mode"),
+    ("cgroup_parent", "tasks use the swarm's cgroup parent"),
     ("container_name", "tasks are called after their service, which others find by this name, too"),
     ("cpu_count", "it is for containers of Windows"),
     ("cpu_percent", "it is for containers of Windows"),
@@ -54,11 +54,11 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("device_cgroup_rules", "use devices"),
     ("domainname", "use a hostname with a domain"),
     ("expose", "services on a network reach all of each other's ports"),
-    ("mac_address", "tasks have addresses of the swarm's"),
-    ("oom_kill_disable", "tasks are ended where memory ends"),
-    ("runtime", "tasks have the usual one"),
+    ("mac_address", "the swarm assigns the addresses of tasks"),
+    ("oom_kill_disable", "the OOM killer cannot be disabled for tasks"),
+    ("runtime", "tasks use the default runtime"),
     ("storage_opt", "there are no such limits for tasks"),
-    ("uts", "tasks have one of their own"),
+    ("uts", "tasks have their own UTS namespace"),
 ];
 
 /// What the services of a file say about each other, collected once so that converting them all takes linear time.
@@ -138,7 +138,7 @@ pub(super) fn image(project: &Project, key: &str, service: &Service) -> String {
     shared::image(&project.usual_name, key, service)
 }
 
-/// Warns of what does not count beside what `deploy` says.
+/// Warns about keys that `deploy` overrides.
 fn check_deploy(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     let Some(deploy) = &service.deploy else { return };
     let is_global = deploy.mode.as_ref().is_some_and(|mode| mode.starts_with("global"));
@@ -255,7 +255,7 @@ fn container(project: &Project, key: &str, service: &Service, warnings: &mut Vec
         capability_drop: Some(capabilities(&service.cap_drop)),
         ulimits: Some(service.ulimits.iter().map(ulimit).collect()),
         oom_score_adj: service.oom_score_adj.map(i64::from),
-        // What docker does not have stays with a service unless it is said; here the file says it.
+        // skep's own fields are preserved on update unless set, so always set them from the file.
         privileged: Some(service.privileged.unwrap_or_default()),
         devices: Some(devices::devices(project, key, service)?),
         pid_mode: of_service("pid", &service.pid)?,
@@ -308,7 +308,7 @@ fn tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warning>) 
     Some(mount(project, &asked, (NAMESPACE, project.name.as_str())))
 }
 
-/// Whole, as the service will be told: else nobody could say whether it changes.
+/// Fills in all fields as `inspect` will report them, so that changes can be detected.
 fn target(file: &FileMount, target: &str) -> FileTarget {
     FileTarget {
         name: Some(file.target.clone().unwrap_or_else(|| target.to_owned())),
@@ -342,7 +342,7 @@ fn condition(condition: Condition) -> &'static str {
     }
 }
 
-/// How many tasks there are. Who is waited for until it has done its work is a job, without a word.
+/// The service's mode and task count. A service that others wait on to complete is a job by default.
 fn mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
     let count = replicas(service);
     let asked = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
@@ -356,7 +356,7 @@ fn mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Re
         "global" => Ok(Mode { global: Some(Empty {}), ..Mode::default() }),
         "global-job" => Ok(Mode { global_job: Some(Empty {}), ..Mode::default() }),
         other => {
-            let words = format!("unknown mode {other:?}: it is replicated, global, replicated-job or global-job");
+            let words = format!("unknown mode {other:?}: use replicated, global, replicated-job or global-job");
             Err(refused(project.refused(&["services", key, "deploy", "mode"], words)))
         }
     }

@@ -1,4 +1,4 @@
-//! What there is of a stack, and what a new version of it is measured against.
+//! The current state of a stack in the swarm, against which a new version is planned. Also pins the stack's images.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ impl State {
         if kind == BlobKind::Config { &self.configs } else { &self.secrets }
     }
 
-    /// Refuses what is said to be there and is not.
+    /// Fails if an object declared as external does not exist.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a network of this machine.
@@ -74,9 +74,9 @@ impl State {
             }
         }
         let present = spec.name.as_ref().and_then(|name| self.services.get(name));
-        // No file counts how often a service was forced, and another number would force it again.
+        // A file has no force-update counter, and a different value would force another update.
         spec.task_template.force_update = present.map(|it| it.spec.task_template.force_update).unwrap_or_default();
-        // Nor has it words for affinities.
+        // Nor can a file express affinities.
         let preferences = present.and_then(|it| it.spec.task_template.placement.as_ref()?.preferences.as_ref());
         for liked in preferences.into_iter().flatten().filter(|preference| preference.affinity.is_some()) {
             let own = spec.task_template.placement.get_or_insert_default().preferences.get_or_insert_default();
@@ -103,7 +103,7 @@ fn missed_version(service: &Service, blob: &Blob) -> Option<u64> {
     let container = service.spec.task_template.container_spec.as_ref()?;
     let files = container.secrets.iter().chain(&container.configs).flatten();
     let own = files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&blob.id));
-    // One that changes under its tasks has none.
+    // One that is updated in place has no version.
     let mut versions = own.filter_map(|file| file.content_version);
     blob.content_version.filter(|in_force| versions.any(|version| version != *in_force))
 }

@@ -1,4 +1,4 @@
-//! Connections to a container's program that may have to be started first.
+//! Early attach: connects to a container's streams before it has started.
 
 use skep_runtime::{Ahead, Attach};
 use tokio::net::UnixListener;
@@ -14,14 +14,13 @@ pub struct Attachment {
     pub has_terminal: bool,
     /// It reads what is sent.
     pub takes_input: bool,
-    /// Its input ends with what this client has to say.
+    /// Its stdin is closed when this client's input ends.
     pub ends_input: bool,
     ahead: Ahead,
 }
 
 impl Engine {
-    /// Connects to the streams of a container, whether it runs or not: whoever starts it from now on, nothing that it prints is
-    /// missed.
+    /// Attaches to a container whether or not it is running. No output is missed, regardless of which client starts it.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is paused or about to be restarted.

@@ -1,4 +1,4 @@
-//! What is read in order and still grows, as a stream.
+//! Turns a blocking reader of a growing file (a log or the event journal) into an async stream.
 
 use std::collections::VecDeque;
 
@@ -11,10 +11,10 @@ use crate::error::Result;
 
 /// Entries that are read at once: files are read on a thread for what blocks.
 pub(super) const BATCH: usize = 256;
-/// With so many bytes there are enough: they wait for as long as somebody does not read them.
+/// The byte limit of a batch, which stays in memory until the client reads it.
 const BATCH_BYTES: usize = 128 << 10;
 
-/// The entries, oldest first. Whoever follows what is silent holds no thread.
+/// The entries, oldest first. An idle follower holds no thread.
 pub(super) fn follow<R: Follow<Entry: Send> + Send + 'static>(
     reader: R,
 ) -> impl Stream<Item = Result<R::Entry>> + Send + use<R> {
@@ -26,9 +26,9 @@ pub(super) fn follow<R: Follow<Entry: Send> + Send + 'static>(
 }
 
 struct Follower<R: Follow> {
-    /// `None` at the end. Every future that it is handed through would have room for it.
+    /// `None` at the end. Boxed to keep the futures that it moves through small.
     reader: Option<Box<R>>,
-    /// Readable when there may be more; without it, there is only a look from time to time.
+    /// Readable when there may be more; without it, the reader is only polled.
     changes: Option<Receiver>,
     ready: VecDeque<R::Entry>,
 }
@@ -60,9 +60,9 @@ impl<R: Follow<Entry: Send> + Send + 'static> Follower<R> {
 async fn changed(changes: Option<&Receiver>) {
     let Some(changes) = changes else { return std::future::pending().await };
     while changes.readable().await.is_ok() {
-        // Made before, it would be part of everybody who waits.
+        // Declared after the await, so that it is not part of every waiting future.
         let mut events = [0; 4096];
-        // Without an event, the last look has taken it.
+        // If there is no event, the last read has consumed it.
         if changes.try_read(&mut events).is_ok() {
             return;
         }

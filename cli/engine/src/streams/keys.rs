@@ -1,4 +1,4 @@
-//! The keys that leave a program running.
+//! Parses and detects the detach key sequence, which disconnects a client and leaves the process running.
 
 use crate::error::{Error, Result};
 

@@ -1,4 +1,4 @@
-//! A log as a stream.
+//! A container's log as an async stream.
 
 use futures::Stream;
 use skep_runtime::{LogEntry, LogReader};
@@ -6,8 +6,7 @@ use skep_runtime::{LogEntry, LogReader};
 use super::follow::follow;
 use crate::error::Result;
 
-/// The entries of a log, oldest first; with the container's end, one that is followed ends. Whoever follows a silent log
-/// holds no thread.
+/// The entries of a log, oldest first. A followed log ends when the container exits. An idle follower holds no thread.
 pub fn logs(reader: LogReader) -> impl Stream<Item = Result<LogEntry>> + Send + use<> {
     follow(reader)
 }

@@ -1,8 +1,7 @@
-//! What goes on for a while, as values for an async runtime: sessions with programs, logs, events, statistics, and whatever
-//! tells how far it has come.
+//! Async streams for long-running operations: exec and attach sessions, logs, events, statistics and progress.
 //!
-//! Called by whoever serves people or programs, and by the executor. Each may be dropped at any time, and nothing of it
-//! stays behind: no thread, no descriptor. What only blocks for a moment runs on the runtime's blocking threads.
+//! Used by the front ends and the executor. Each stream may be dropped at any time and leaves no thread or descriptor
+//! behind. Short blocking calls run on the runtime's blocking threads.
 
 mod early_attach;
 mod events;
@@ -117,7 +116,7 @@ impl Engine {
         aside(move || Ok(work(&engine.runtime()?)?)).await
     }
 
-    /// The same for what only looks.
+    /// The same for read-only work.
     async fn look<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Runtime) -> skep_runtime::Result<T> + Send + 'static,

@@ -1,4 +1,4 @@
-//! What takes its time and tells how far it has come, as a stream of docker's lines: pulls, pushes, loads, imports.
+//! Streams the progress of pulls, pushes, loads and imports as Docker's progress lines.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,14 +12,14 @@ use tokio::sync::Notify;
 use crate::docker::progress::{Detail, Line};
 use crate::images::words;
 
-/// Lines that wait for a slow reader, from which on those that only count bytes are left out: later ones say more.
+/// The queue length for a slow reader at which byte-count lines are dropped; later ones supersede them.
 const COUNTS_MAX: usize = 256;
 /// So many more bytes of a layer are worth a line, as to docker's engine.
 const STEP_BYTES: u64 = 512 << 10;
 /// Characters of a bar.
 const BAR_WIDTH: u64 = 50;
 
-/// Does something while the stream is read, which has what is told of it; dropping it ends the work.
+/// Runs `work` while the stream is polled and yields its progress. Dropping the stream cancels the work.
 pub fn progress<F, W, E>(work: F) -> impl Stream<Item = Result<Line, E>> + Send
 where
     F: FnOnce(Arc<Teller>) -> W,
@@ -46,7 +46,7 @@ impl<E> Working<E> {
                 return Ok(Some(line));
             }
             let Some(work) = &mut self.work else { return self.failure.take().map_or(Ok(None), Err) };
-            // Both go on where they were: the work is kept, and a notification that nobody waits for is, too.
+            // Cancel safe: the work future is kept, and so is a notification without a waiter.
             tokio::select! {
                 () = self.teller.filled.notified() => {}
                 done = work => {
@@ -58,7 +58,7 @@ impl<E> Working<E> {
     }
 }
 
-/// Whom the work tells how far it has come.
+/// The sink to which the work reports progress.
 #[derive(Debug, Default)]
 pub struct Teller {
     waiting: Mutex<Waiting>,
@@ -74,7 +74,7 @@ struct Waiting {
 }
 
 impl Teller {
-    /// Has a line told before the next one, and not at all if there is none: a pull begins once the registry has answered.
+    /// Queues a heading that is sent only before a next line: a pull starts once the registry has responded.
     pub fn announce(&self, heading: Line) {
         self.waiting().heading = Some(heading);
     }

@@ -1,4 +1,4 @@
-//! A session with a program in a container, held by an async runtime.
+//! An async exec or attach session with a process in a container.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 
 /// Bytes of one read.
 const READ_SIZE: usize = 16 << 10;
-/// Input that waits for the program, from which on whoever sends more waits, bytes.
+/// Bytes of queued input above which senders wait.
 const WAITING_MAX: usize = 64 << 10;
 
 /// The program's output, and its input. Dropping it leaves the program running; its input ends with the last
@@ -24,7 +24,7 @@ pub struct AsyncSession {
     ended: bool,
 }
 
-/// The way to the program. All clones are one.
+/// The input side of a session. Clones share it.
 #[derive(Debug, Clone)]
 pub struct SessionInput {
     shared: Arc<Shared>,
@@ -97,7 +97,8 @@ impl AsyncSession {
     }
 }
 
-/// Takes what is there; how much that was. Not a part of [`AsyncSession::next`]: whoever waits there would have the buffer, too.
+/// Reads what is available; returns the byte count. Separate from [`AsyncSession::next`] to keep the buffer out of its
+/// future.
 fn read(socket: &UnixStream, decoder: &mut OutputDecoder) -> io::Result<usize> {
     let mut buffer = [0; READ_SIZE];
     let count = socket.try_read(&mut buffer)?;

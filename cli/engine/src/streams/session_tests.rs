@@ -1,4 +1,4 @@
-//! Sessions against a shim that is played here, in the bytes that a shim speaks.
+//! Tests sessions against a fake shim that speaks the shim's wire protocol.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a container uses, as a stream of samples.
+//! A container's resource usage as a stream of samples.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The end of a container, waited for without a thread.
+//! Waits asynchronously for a container to exit or be removed, without holding a thread.
 
 use skep_runtime::{Ahead, Output, Runtime};
 
@@ -34,7 +34,7 @@ impl Engine {
     }
 }
 
-/// Waits for a container; the result is its exit code. All that happens once this has returned is seen, however fast it is.
+/// Starts waiting for a container; the future yields its exit code. No event after this function returns is missed.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`].
@@ -44,7 +44,7 @@ pub async fn wait(
     until: WaitCondition,
 ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
     let mut seen = match see(&runtime, container.clone(), until).await {
-        // One that was removed at its end: clients ask when they have read the last that it said.
+        // The container was removed on exit: clients call wait only after reading its last output.
         Err(error) if error.kind() == ErrorKind::NotFound && until != WaitCondition::NextExit => {
             let (journal, id) = (runtime.journal(), container);
             aside(move || {
@@ -72,10 +72,10 @@ pub async fn wait(
     })
 }
 
-/// How a container stands.
+/// The observed state of a container.
 struct Seen {
     id: String,
-    /// Of its last life.
+    /// The exit code of its last run.
     exit_code: i32,
     /// The end of the present or the next one, where that is waited for.
     ahead: Option<Ahead>,
@@ -100,14 +100,14 @@ fn look(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<Seen
     }
 }
 
-/// The exit code of the life whose end was `ahead`.
+/// Waits for the run that `ahead` refers to; returns its exit code.
 async fn ended(runtime: &Runtime, seen: &Seen, ahead: Ahead) -> Result<i32> {
     let mut session = session(ahead).await?;
     loop {
         match session.next().await {
             Ok(Some(Output::Ended(exit_code))) => return Ok(exit_code),
             Ok(Some(_)) => {}
-            // There was no life: it could not be started, or was removed.
+            // It never ran: it could not be started, or was removed.
             Ok(None) | Err(Error::Runtime(skep_runtime::Error::Refused(_))) => {
                 let (runtime, id) = (runtime.clone(), seen.id.clone());
                 let found = aside(move || Ok(runtime.record(&id)?.1.exit_code)).await;

@@ -1,4 +1,4 @@
-//! Addresses to listen on and to advertise: an address, `HOST:PORT`, or an interface's name.
+//! Resolves the listen and advertise addresses of a node from an IP address, `HOST:PORT` or an interface name.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Founding a swarm, joining one, leaving it. An agent is started where none runs.
+//! `swarm init`, `join` and `leave`. Starts an agent if none is running.
 
 use crate::convert::enum_names::availability;
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +24,7 @@ const LISTEN_DEFAULT: &str = "0.0.0.0:2377";
 /// Life of a node's certificate where the request names none, nanoseconds: 90 days.
 const CERTIFICATE_NS: i64 = 7_776_000_000_000_000;
 
-/// How often nodes are heard of where the request does not say, nanoseconds.
+/// The default heartbeat period, in nanoseconds.
 const HEARTBEAT_NS: i64 = 5_000_000_000;
 
 /// How long `swarm init` waits for the first heartbeat of the new node.
@@ -43,21 +43,21 @@ pub struct Founded {
     pub unlock_key: Option<String>,
 }
 
-/// Where a node listens, and what it tells the others.
+/// A node's listen, advertise and data path addresses.
 pub(super) struct Addresses {
     pub(super) listen: SocketAddr,
     pub(super) advertise: SocketAddr,
     pub(super) data_path: String,
 }
 
-/// As [`availability`]; a request that does not say wants tasks.
+/// As [`availability`]; the default is `active`.
 fn availability_at_first(text: &str) -> Result<NodeAvailability> {
     given(text).map_or(Ok(NodeAvailability::Active), availability)
 }
 
 impl Engine {
-    /// Founds a swarm with this node as its only manager; with `force_new_cluster` goes on alone with the state of the
-    /// one it is in, of whose settings those change that the request names.
+    /// Creates a swarm with this node as its only manager. With `force_new_cluster`, keeps the state of its current
+    /// swarm and changes only the settings that the request names.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, and what the agent says.
@@ -188,7 +188,7 @@ impl Engine {
         }
     }
 
-    /// Leaves the swarm; returns what one should know about those who stay, if there is something.
+    /// Leaves the swarm; returns a warning about the remaining nodes, if any.
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`], and what the agent says of a manager that is needed.
@@ -209,7 +209,7 @@ pub(super) fn given(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
-/// What a manager that goes on alone changes of its swarm's settings, beside the lock. To docker's clients a period of 0 is none.
+/// The settings that `force_new_cluster` changes, other than autolock. Docker's clients send a period of 0 for unset.
 fn changed_settings(request: &docker::InitRequest) -> Result<SwarmChange> {
     let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, task_defaults, .. } = &request.spec;
     Ok(SwarmChange {
@@ -258,8 +258,8 @@ pub(super) fn own_addresses(
     Ok(Addresses { listen, advertise, data_path: data_path.to_string() })
 }
 
-/// Where a node that goes on alone listens, what it tells the others, and where it takes their VXLAN: "" for what the request
-/// leaves as it is.
+/// The listen, advertise and data path addresses for `force_new_cluster`; "" for each that the request leaves
+/// unchanged.
 fn changed_addresses(request: &docker::InitRequest, known: &[InterfaceAddress]) -> Result<[String; 3]> {
     let resolved = |asked: &str| match asked {
         "" => Ok(String::new()),

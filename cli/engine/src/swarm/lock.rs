@@ -1,4 +1,5 @@
-//! The lock on the managers' keys (`--autolock`): a manager that was stopped does nothing before it has the unlock key.
+//! Autolock (`--autolock`): the managers' keys are encrypted, and a restarted manager is inactive until it gets the
+//! unlock key.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// How long this node's keys may take to follow a change of the lock.
+/// The timeout for this node to re-encrypt its keys after an autolock change.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 impl Engine {
@@ -76,12 +77,13 @@ impl Swarm {
         self.unlock_key().await
     }
 
-    /// Returns when this node's own keys are sealed as the swarm wants it: whoever stops it next finds it so.
+    /// Waits until this node's keys are encrypted as the swarm specifies, so that this holds if it is stopped next.
     pub(super) async fn follow_lock(&self, wanted: &Cluster) -> Result<()> {
         let deadline = Instant::now() + PATIENCE;
         while self.client().info(InfoRequest {}).await?.unlock_version < wanted.unlock_version {
             if Instant::now() > deadline {
-                let words = "the swarm is updated, but this node's keys are not sealed anew yet: see the agent's log";
+                let words = "the swarm is updated, but this node has not re-encrypted its keys yet: see the agent's \
+                         log";
                 return Err(Error::new(ErrorKind::Timeout, words));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -1,4 +1,5 @@
-//! What an agent that was started detached has to say. No service manager bounds that file, and it shares its disk with raft.
+//! Rotates the log file of a detached agent. No service manager limits that file, and it shares a disk with the Raft
+//! log.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -9,7 +10,7 @@ use crate::blocking::aside;
 use crate::engine::Engine;
 use crate::error::{Error, chain_of};
 
-/// A longer log is begun anew, and so much of it is kept beside it.
+/// A longer log is truncated, and this many bytes of it are kept in a second file.
 const BYTES_MAX: u64 = 10 << 20;
 /// How often its length is looked at.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -43,7 +44,7 @@ fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
     let mut file = File::options().read(true).write(true).open(log)?;
     file.seek(SeekFrom::Start(length - bytes_max))?;
     let kept = File::create(log.with_extension("log.1")).and_then(|mut earlier| io::copy(&mut file, &mut earlier));
-    // On a full disk most of all.
+    // Truncate even if the copy failed: it matters most on a full disk.
     file.set_len(0)?;
     kept.map(drop)
 }

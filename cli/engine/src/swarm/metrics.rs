@@ -1,7 +1,7 @@
-//! An agent's metrics for Prometheus and its like, over plain HTTP at an address that the user names.
+//! Serves the agent's Prometheus metrics and health check over plain HTTP, at an address chosen by the user.
 //!
-//! They are served in the agent itself, where the numbers are. So whoever asks gets one page at a time, and few do at once:
-//! nobody can take more of the agent than that.
+//! The server runs inside the agent. Each connection gets one response and concurrency is limited, so clients cannot
+//! exhaust the agent's resources.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -36,11 +36,11 @@ use crate::executor::Pulled;
 use crate::host::hostname;
 use crate::{ErrorKind, VERSION};
 
-/// Who is answered at the same time; others wait.
+/// Concurrent connections; further ones wait.
 const CLIENTS: usize = 16;
-/// How long one may take, from coming to leaving.
+/// The timeout for a whole connection.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// After a connection that the machine has no room for.
+/// The delay after `accept` fails for lack of resources.
 const PAUSE: Duration = Duration::from_secs(1);
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -68,7 +68,7 @@ impl MetricsAddress {
     /// Begins to listen.
     ///
     /// # Errors
-    /// Somebody else does there, or it is no place of this machine.
+    /// The address is in use or is not on this host.
     pub(super) async fn listen(&self) -> Result<Listener> {
         let listening = match self {
             Self::Unix(path) => unix_listener(path).map(Listener::Unix),
@@ -81,7 +81,7 @@ impl MetricsAddress {
     }
 }
 
-/// The socket of an agent that was killed is in nobody's way.
+/// Binds a Unix socket, replacing a stale one left by a killed agent.
 fn unix_listener(path: &Path) -> io::Result<UnixListener> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
     let is_left = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
@@ -98,7 +98,7 @@ pub(super) enum Listener {
 }
 
 impl Listener {
-    /// Waits for somebody. Cancel safe.
+    /// Accepts a connection. Cancel safe.
     async fn accept(&self) -> io::Result<Box<dyn Duplex>> {
         match self {
             Self::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
@@ -117,7 +117,7 @@ pub(super) struct Metrics {
     pub pulled: Pulled,
 }
 
-/// Answers whoever comes, without end.
+/// Serves connections forever.
 pub(super) async fn serve(listener: Listener, metrics: Metrics) {
     let (metrics, mut clients) = (Arc::new(metrics), JoinSet::new());
     loop {
@@ -126,7 +126,7 @@ pub(super) async fn serve(listener: Listener, metrics: Metrics) {
             arrived = listener.accept(), if clients.len() < CLIENTS => match arrived {
                 Ok(stream) => _ = clients.spawn(timeout(PATIENCE, answer(stream, metrics.clone()))),
                 Err(error) => {
-                    tracing::warn!(%error, "nobody can ask for metrics now");
+                    tracing::warn!(%error, "cannot accept a metrics connection");
                     sleep(PAUSE).await;
                 }
             },
@@ -143,7 +143,7 @@ async fn answer(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
     let mut server = http1::Builder::new();
     server.keep_alive(false).timer(TokioTimer::new());
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "somebody who asked for metrics has gone");
+        tracing::debug!(%error, "a metrics connection failed");
     }
 }
 

@@ -1,4 +1,5 @@
-//! The swarm, as its managers are asked through this node's agent; and this node's part in it: init, join, leave.
+//! The client for the swarm's managers, reached through this node's agent, and this node's membership: init, join,
+//! leave.
 //!
 //! Services are in [`crate::services`], nodes in [`crate::nodes`].
 
@@ -43,7 +44,7 @@ const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;
 pub struct SwarmChange {
     /// Life of a node's certificate, nanoseconds.
     pub node_cert_expiry_ns: Option<i64>,
-    /// How often nodes have to be heard of, nanoseconds.
+    /// The heartbeat period of nodes, in nanoseconds.
     pub dispatcher_heartbeat_ns: Option<i64>,
     /// How many ended tasks are kept for each slot.
     pub task_history_limit: Option<i64>,
@@ -55,9 +56,9 @@ pub struct SwarmChange {
     pub placement_strategy: Option<PlacementStrategy>,
     /// Whether a manager that was stopped needs the unlock key.
     pub autolock: Option<bool>,
-    /// Who signs the nodes' certificates in the managers' place.
+    /// External CAs that sign the nodes' certificates instead of the managers.
     pub external_cas: Option<Vec<ExternalCa>>,
-    /// What keeps the output of new tasks whose service names nobody; an empty name: the nodes have their own.
+    /// The default log driver of new tasks. With an empty name, each node uses its own default.
     pub log_driver: Option<Driver>,
 }
 
@@ -96,7 +97,7 @@ impl From<PlacementStrategy> for api::PlacementStrategy {
     }
 }
 
-/// What an update makes anew beside the specification.
+/// The credential that an update rotates.
 #[derive(Debug, Clone, PartialEq)]
 enum Renewed {
     Nothing,
@@ -204,7 +205,7 @@ impl Swarm {
 }
 
 impl SwarmChange {
-    /// Refuses what no swarm takes, before anybody is asked.
+    /// Validates the change without contacting the swarm.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`].

@@ -1,6 +1,6 @@
-//! All that is in the swarm, a line for each thing, and then what changes of it: for whoever shows it as it moves.
+//! A compact snapshot of all nodes, services, tasks and networks, followed by a stream of changes, for live displays.
 //!
-//! Docker has no such answer: these are skep's own words, and few, as there may be thousands of tasks.
+//! Docker has no equivalent. The fields are skep's own, and few because there may be thousands of tasks.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use crate::convert::enum_names::Word;
 use crate::error::{Error, Result};
 use crate::stacks::NAMESPACE;
 
-/// What there is, or what is another now.
+/// A full snapshot, or the objects that changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overview {
-    /// What is not in it is as it was; otherwise there is nothing else.
+    /// Whether this is a delta, in which omitted objects are unchanged. Otherwise it is complete.
     pub changes: bool,
     /// Machines.
     pub nodes: Vec<NodeLine>,
@@ -134,7 +134,7 @@ pub struct TaskLine {
     pub image: String,
     /// Of its service, when it was made.
     pub version: u64,
-    /// `healthy` or `unhealthy`; empty where nobody looks.
+    /// `healthy` or `unhealthy`; empty without a health check.
     pub health: &'static str,
     /// Why it failed or waits; empty where it does not.
     pub trouble: String,
@@ -168,7 +168,8 @@ pub struct NetworkLine {
 pub type Overviews = BoxStream<'static, Result<Overview>>;
 
 impl Swarm {
-    /// All that is in the swarm, then what changes of it. It breaks off when another manager leads, who tells the whole again.
+    /// Streams a full snapshot, then changes. The stream breaks on a leader change; the new leader starts with a full
+    /// snapshot.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`]; [`crate::ErrorKind::NotSupported`] while an older release leads.

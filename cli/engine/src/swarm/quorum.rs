@@ -1,4 +1,4 @@
-//! What is left of the swarm's managers, for whoever thinks of going on without the others.
+//! Checks the managers' quorum and Raft log positions, before a swarm is recovered with a single manager.
 
 use jiff::Timestamp;
 use skep_cluster::api::{LogPosition, ManagerPosition, QuorumRequest};
@@ -9,7 +9,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::time::timestamp;
 
-/// The managers, each asked by this node where it stands.
+/// The status of each manager, as queried by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quorum {
     /// This node.
@@ -35,7 +35,7 @@ pub struct Manager {
     pub newest: Option<Entry>,
 }
 
-/// An entry of the managers' log. The greater of two belongs to whoever knows more.
+/// A position in the Raft log. The greater of two is more up to date.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
     term: u64,
@@ -86,7 +86,7 @@ impl Quorum {
         self.count() / 2 + 1
     }
 
-    /// Whoever knows most, if that is another than this node.
+    /// The most up-to-date manager, if it is not this node.
     pub fn newer(&self) -> Option<&Manager> {
         let newest = self.others.iter().filter(|manager| manager.newest > self.own.newest);
         newest.max_by(|a, b| a.newest.cmp(&b.newest))
@@ -97,7 +97,7 @@ impl Quorum {
     /// # Errors
     /// [`ErrorKind::Conflict`] if enough of them answer, or one leads that this node does not see the others of.
     pub fn require_lost(&self) -> Result<()> {
-        // This node itself takes some seconds to notice that nobody follows it any more.
+        // This node takes some seconds to notice that it has lost its followers.
         let leader = self.others.iter().find(|manager| manager.leads);
         let why = match leader {
             Some(leader) => format!("{} leads it", leader.name),

@@ -1,4 +1,4 @@
-//! The swarm's root certificate: looked at, and replaced while the swarm works.
+//! The swarm's root CA: inspection, live rotation and external CAs.
 
 use crate::convert::ca::CFSSL;
 use crate::convert::ca::tls_info;
@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 
 /// How often the managers are asked how far a rotation is.
 const TICK: Duration = Duration::from_millis(200);
-/// How long they may give no answer, as while another one begins to lead.
+/// How long to retry while the managers do not respond, as during a leader election.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// What is to take the root certificate's place; a certificate and its key are made where none are given.
@@ -26,18 +26,18 @@ const PATIENCE: Duration = Duration::from_secs(30);
 pub struct NextRoot {
     /// PEM.
     pub certificate: Option<String>,
-    /// PEM, PKCS #8. Without it somebody outside of the swarm signs with it.
+    /// PEM, PKCS #8. Without it, an external CA does the signing.
     pub key: Option<String>,
-    /// Who signs in the managers' place from now on, if that changes.
+    /// The new external CAs, if they change.
     pub external_cas: Option<Vec<ExternalCa>>,
     /// Life of a node's certificate from now on, nanoseconds.
     pub node_cert_expiry_ns: Option<i64>,
 }
 
-/// Those who sign outside of the swarm, as the managers are told. They have the key of `root`, where they name none.
+/// Converts external CAs for the managers. One without its own CA certificate gets `root`.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for a protocol that nobody speaks.
+/// [`ErrorKind::BadArgument`] for an unknown protocol.
 pub(super) fn authorities(given: &[ExternalCa], root: Option<&str>) -> Result<Vec<api::ExternalCa>> {
     let authority = |given: &ExternalCa| {
         if given.protocol != CFSSL {
@@ -54,7 +54,7 @@ pub(super) fn authorities(given: &[ExternalCa], root: Option<&str>) -> Result<Ve
     given.iter().map(authority).collect()
 }
 
-/// How far the swarm has gone over to another root certificate.
+/// The progress of a root CA rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rotation {
     /// Of the root certificate that is to be, with its algorithm.
@@ -80,7 +80,7 @@ impl Rotation {
         let has = |node: &&Node| node.authority.as_ref().is_some_and(|authority| authority.signer == wanted.signer);
         let follows = |node: &&Node| node.authority.as_ref() == Some(&wanted);
         let is_ready = |node: &&Node| node.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready);
-        // Once the former root is gone, who is away follows when it comes back, or has to join anew.
+        // Once the old root is gone, an absent node catches up when it returns, or must rejoin.
         let is_awaited = |node: &&Node| root.next().is_some() || follows(node) || !is_away(node);
         let nodes: Vec<&Node> = nodes.iter().filter(is_awaited).collect();
         let nodes = || nodes.iter().copied();

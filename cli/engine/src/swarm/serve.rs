@@ -1,8 +1,8 @@
-//! This node's part in the swarm, as its agent plays it: this machine for the executor, and the janitor of what the
-//! swarm lends to containers beside it.
+//! Runs this node's swarm agent: the executor for this host, and the janitor that releases swarm addresses leased to
+//! standalone containers.
 //!
-//! Called by the program that is the agent, once in its life. Containers do not depend on it: it may end at any time,
-//! and the next one adopts them.
+//! Called once by the agent process. Containers do not depend on it: it may exit at any time, and the next agent adopts
+//! them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,17 +26,17 @@ use crate::executor::upgrade::AgentBinary;
 use crate::swarm::log;
 use crate::swarm::metrics::{self, Metrics, MetricsAddress};
 
-/// How often it is looked whether a network has come.
+/// How often to check whether a swarm network has arrived.
 const NETWORK_LOOK: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether a node in no swarm has its rules.
+/// How often a node outside a swarm checks its firewall rules.
 const RULES_LOOK: Duration = Duration::from_secs(2);
-/// One in so many of those looks is at all of its networks.
+/// One in this many checks covers all of its networks.
 const WHOLE_LOOK: u32 = 4;
 
 /// How the agent works.
 pub struct Serving {
-    /// Says anew for each pull how registries are to be asked.
+    /// Provides fresh registry options for each pull.
     pub registries: Registries,
     /// By how much the swarm's time limits are longer than usual; `None` or what is not a positive number: not at all.
     pub time_scale: Option<f64>,
@@ -146,7 +146,7 @@ async fn start_waiting(runtime: Runtime) {
     }
 }
 
-/// Puts back what others take from containers' networks while the node is in no swarm: in one, its executor does.
+/// Repairs container networks after outside changes while the node is not in a swarm. In a swarm, the executor does.
 async fn keep_rules(engine: Engine) {
     for turn in (0..WHOLE_LOOK).cycle() {
         tokio::time::sleep(RULES_LOOK).await;
@@ -155,7 +155,7 @@ async fn keep_rules(engine: Engine) {
         }
         let engine = engine.clone();
         let look = move || {
-            // Which looks as every command does.
+            // Opening the runtime runs the same check as every command.
             let runtime = engine.runtime()?;
             if turn == 0 {
                 runtime.restore_namespaces();
@@ -164,7 +164,7 @@ async fn keep_rules(engine: Engine) {
             Ok(())
         };
         if let Err(error) = aside(look).await {
-            tracing::debug!(%error, "the networks of containers were not looked at");
+            tracing::debug!(%error, "cannot check the networks of containers");
         }
     }
 }

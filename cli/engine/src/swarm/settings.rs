@@ -19,19 +19,19 @@ use crate::error::{Error, Result};
 use crate::services;
 use crate::time::{rfc3339, timestamp};
 
-/// How long whoever asks for more than the settings waits for them.
+/// How long `info` waits for the swarm's settings.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The only name that docker lets a swarm have.
 pub(super) const NAME: &str = "default";
 
-/// What docker's managers can be set to and skep's cannot, as docker's are without a word: entries kept for those who are
-/// late, and the ticks of raft's clock until an election and between heartbeats.
+/// Raft settings that are configurable in Docker and fixed in skep, at Docker's defaults: log entries kept for slow
+/// followers, and the ticks until an election and between heartbeats.
 const SLOW_FOLLOWERS: u64 = 500;
 const ELECTION_TICK: u32 = 10;
 const HEARTBEAT_TICK: u32 = 1;
 
-/// What an update makes anew beside the settings.
+/// The credentials that an update rotates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rotations {
     /// The token of workers.
@@ -78,8 +78,7 @@ impl Swarm {
 }
 
 impl Engine {
-    /// Adds the swarm's settings to what is said of a manager. Managers without a leader do not know them for sure: nobody waits
-    /// long for one.
+    /// Adds the swarm's settings to a manager's info. They need a leader, so the wait is short.
     pub(crate) async fn add_settings(&self, info: &mut SwarmInfo) {
         if !info.control_available {
             return;
@@ -119,7 +118,7 @@ pub(super) fn check(asked: &docker::SwarmSpec) -> Result<()> {
     }
 }
 
-/// What keeps the output of tasks whose service does not say; `None`: the nodes have their own.
+/// The default log driver of tasks; `None` if each node uses its own.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for what no node could do.
@@ -166,7 +165,7 @@ fn spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result<ClusterSpec> 
     Ok(spec)
 }
 
-/// What is to take the root certificate's place, if that is wished for. Any number but 0 and the `last` one is a wish.
+/// The requested root CA rotation, if any. A `ForceRotate` other than 0 and `last` requests one.
 pub(super) fn next_root(asked: &docker::CaConfig, last: u64) -> Option<RotateRoot> {
     let pem = |given: &Option<String>| given.clone().unwrap_or_default().into_bytes();
     let next = RotateRoot { cert_pem: pem(&asked.signing_ca_cert), key_pem: pem(&asked.signing_ca_key) };

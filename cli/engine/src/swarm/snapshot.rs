@@ -1,4 +1,4 @@
-//! The whole state of the swarm in a file, and a new swarm out of one.
+//! Backup and restore: saves the swarm's whole state to an encrypted snapshot file, and creates a new swarm from one.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -23,14 +23,14 @@ pub use skep_cluster::backup::Description;
 /// How long an agent may take to end.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Where the key lies that opens the file `path`, if nothing else is said.
+/// The default path of the key that decrypts the snapshot at `path`.
 pub fn key_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".key");
     name.into()
 }
 
-/// What a swarm is made of, and where its first manager is reached.
+/// A request to restore a swarm: the snapshot, and the addresses of its first manager.
 #[derive(Debug, Clone, Default)]
 pub struct Restore {
     /// The saved state.
@@ -56,7 +56,7 @@ fn write(path: &Path, content: &[u8]) -> Result<()> {
         .map_err(|error| Error::new(ErrorKind::Internal, format!("{error}: {}", error.source)))
 }
 
-/// What the file at `path` holds; whether it can be used, too, where its key is at hand.
+/// Describes the snapshot at `path`. With its key, also verifies that it can be restored.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if it cannot be read, is damaged, or the key does not open it.
@@ -66,7 +66,7 @@ pub fn describe(path: &Path, key: Option<&Path>) -> Result<Description> {
     described.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
-/// Where a file is or will be, however it is spelled.
+/// The canonical path of a file, which need not exist yet.
 fn place_of(path: &Path) -> Option<std::path::PathBuf> {
     let path = std::path::absolute(path).ok()?;
     let to_be = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
@@ -74,8 +74,8 @@ fn place_of(path: &Path) -> Option<std::path::PathBuf> {
 }
 
 impl Swarm {
-    /// Saves the swarm's state as it is now, and beside it the key with which it is sealed. A key that is there already is used again:
-    /// earlier states may be sealed with it.
+    /// Saves the swarm's current state and the key that encrypts it. An existing key file is reused, because earlier
+    /// snapshots may be encrypted with it.
     ///
     /// # Errors
     /// What the manager says, and if one of the files cannot be written: then a former state and its key are as they were.
@@ -88,7 +88,7 @@ impl Swarm {
             false => (backup::new_key(), true),
         };
         if key.len() != backup::new_key().len() {
-            let words = format!("{} is there, and is no key of a saved state: name another file", key_path.display());
+            let words = format!("{} exists and is not a snapshot key: name another file", key_path.display());
             return Err(Error::bad_argument(words));
         }
         let parts = self.client().save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
@@ -111,7 +111,7 @@ impl Engine {
     /// that it is not to leave, and what the agent says.
     pub async fn swarm_restore(&self, restore: &Restore, program: &AgentProgram) -> Result<Founded> {
         self.require_root()?;
-        // Before anything is given up for it.
+        // Validate the snapshot before leaving the current swarm.
         describe(&restore.file, Some(&restore.key))?;
         let at = own_addresses(
             &restore.listen_addr,
@@ -147,13 +147,14 @@ impl Engine {
         let founded = self.found(request, program).await;
         founded.map_err(|error| match leaves {
             true => error.because(
-                "this node has left its swarm, and has not founded the saved one: put that right, and restore again",
+                "this node has left its swarm, but restoring the saved one failed: fix the cause and restore again",
             ),
             false => error,
         })
     }
 
-    /// Waits for an agent that has left its swarm. One that does not stay answers that it is stopping until it is gone.
+    /// Waits for an agent that has left its swarm to exit or become idle. Until it exits, it responds that it is
+    /// stopping.
     async fn agent_ended(&self) {
         let lock = self.roots().root.join("swarm.lock");
         let deadline = Instant::now() + PATIENCE;
@@ -171,7 +172,7 @@ impl Engine {
         answer.is_err_and(|error| error.kind() == ErrorKind::NotInSwarm)
     }
 
-    /// Has the agent found a swarm; one that was started for it goes away again where it cannot.
+    /// Asks the agent to create a swarm. If that fails, an agent that was started for it is stopped.
     pub(super) async fn found(&self, request: InitRequest, program: &AgentProgram) -> Result<Founded> {
         // A saved state brings its own.
         let may_be_locked = request.restore.is_some() || request.spec.as_ref().is_some_and(|spec| spec.autolock);

@@ -1,7 +1,7 @@
-//! Having an agent: the one that runs, or a new one, detached from this command.
+//! Connects to the running agent, or starts a new one detached from this command.
 //!
-//! The agent keeps the caller's network and UTS namespaces (it is simply a child that was let go), so that a node in
-//! a namespace stays in it.
+//! The agent is an ordinary detached child and inherits the caller's network and UTS namespaces, so a node in a
+//! namespace stays in it.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -29,14 +29,14 @@ pub struct AgentProgram {
 /// How long an agent may take until its socket answers.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long one that is told to end may take for it.
+/// The time between SIGTERM and SIGKILL.
 const FAREWELL: Duration = Duration::from_secs(5);
 
 /// An agent that answers, and the process if it was started for this command.
 pub(super) struct Agent {
     /// The connection.
     pub(super) client: Client,
-    /// The async runtime buries it when it has ended, however long whoever asked for it lives.
+    /// The async runtime reaps it when it exits, however long the caller lives.
     started: Option<Child>,
 }
 
@@ -92,7 +92,7 @@ fn spawn(engine: &Engine, agent: &AgentProgram, log: &Path) -> Result<Child> {
         std::fs::create_dir_all(directory)
             .map_err(|failure| failed(&format!("cannot make {}", directory.display()), &failure))?;
     }
-    // What the program itself says in the worst case (a panic) has to be found, too.
+    // Capture the process's own output too, such as a panic message.
     let output = File::options()
         .create(true)
         .append(true)
@@ -127,13 +127,13 @@ fn unavailable(words: String) -> Error {
     Error::new(ErrorKind::Unavailable, words)
 }
 
-/// Of what was written behind the first `skipped` bytes; a log that is shorter was begun anew.
+/// The last lines written after the first `skipped` bytes. A shorter log has been rotated, and is read from its start.
 fn last_lines(log: &Path, skipped: u64) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(usize::try_from(skipped).ok().and_then(|at| bytes.get(at..)).unwrap_or(&bytes));
     let lines: Vec<&str> = text.lines().rev().take(3).collect();
     match lines.is_empty() {
-        true => format!("it left no word in {}", log.display()),
+        true => format!("it wrote nothing to {}", log.display()),
         false => lines.into_iter().rev().collect::<Vec<_>>().join("; "),
     }
 }

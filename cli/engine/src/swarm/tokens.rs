@@ -1,4 +1,4 @@
-//! Join tokens with limits, beside the two that every swarm has.
+//! Join tokens with an expiry time or a use count, in addition to the worker and manager tokens that every swarm has.
 
 use skep_cluster::api::{CreateJoinTokenRequest, LimitedToken, NodeRole, RemoveJoinTokenRequest};
 
@@ -44,7 +44,7 @@ impl From<&LimitedToken> for Token {
 }
 
 impl Swarm {
-    /// Makes a further token with limits, and says how a node joins with it. The others stay good.
+    /// Creates a limited token and returns it with a manager's address. Other tokens stay valid.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] without a limit, [`crate::ErrorKind::NotAManager`].
@@ -63,7 +63,7 @@ impl Swarm {
         Ok(self.cluster().await?.limited_tokens.iter().map(Token::from).collect())
     }
 
-    /// Makes one of them worthless, named by its id or the beginning of it.
+    /// Revokes a limited token, by its id or an id prefix.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] where several begin so, [`crate::ErrorKind::NotAManager`].

@@ -1,4 +1,4 @@
-//! What the tasks of services and of nodes use, as long as somebody looks.
+//! Streams the resource usage of tasks, summed by service or by node. Nodes measure only while a client is watching.
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -30,11 +30,11 @@ pub struct TasksUsage {
     pub name: String,
     /// Tasks that run.
     pub running: u64,
-    /// Those of them of which it is known what they use: a node takes two seconds to tell it.
+    /// How many of them have measurements; a node takes two seconds to report one.
     pub measured: u64,
     /// Billionths of a processor.
     pub nano_cpus: u64,
-    /// Memory that could not be taken from them.
+    /// Memory that cannot be reclaimed.
     pub memory_bytes: u64,
     /// Memory that the node has, or that the service's tasks may use.
     pub memory_limit_bytes: u64,
@@ -69,7 +69,7 @@ impl From<UsageSum> for TasksUsage {
     }
 }
 
-/// One look a second, by name. Dropped, the nodes measure no more.
+/// One sample per second, sorted by name. Dropping the stream stops the measurements.
 pub type Usages = BoxStream<'static, Result<Vec<TasksUsage>>>;
 
 impl Swarm {

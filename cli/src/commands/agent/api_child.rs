@@ -1,7 +1,8 @@
-//! `agent --api`: docker's Engine API beside the agent.
+//! `agent --api`: runs the Docker Engine API as a supervised child process of the agent.
 //!
-//! It is a process of its own. A panic ends this program, and clients can have it take all the memory and descriptors that it
-//! may: neither is to be the agent's end. Another one is started then, and the kernel ends it with the agent.
+//! It is a separate process because a panic aborts the process, and clients can exhaust its memory and file
+//! descriptors; neither may take down the agent. The API is restarted when it exits, and the kernel terminates it when
+//! the agent exits.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -17,14 +18,14 @@ use crate::args::system::Agent;
 use crate::commands::api;
 use crate::context::{self, Node};
 
-/// How long after its end it is started again, at first and at most: somebody else may have its socket.
+/// Initial and maximum restart backoff: another process may be using the socket.
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Has the API served as long as this process runs.
+/// Keeps the API running for as long as this process runs.
 ///
 /// # Errors
-/// There is no such group.
+/// The socket's group does not exist.
 pub(super) fn serve(node: &Node, args: &Agent) -> Result<()> {
     api::group(args.api_group.as_deref())?;
     let (program, words, log) = (context::own_program()?, words(node, args), args.log_file.clone());
@@ -33,8 +34,8 @@ pub(super) fn serve(node: &Node, args: &Agent) -> Result<()> {
         loop {
             let begun = Instant::now();
             match run(&program, &words, log.as_deref()) {
-                Ok(status) => tracing::warn!(%status, "the API has ended, and is started again"),
-                Err(error) => tracing::warn!(%error, "the API cannot be started"),
+                Ok(status) => tracing::warn!(%status, "the API server exited; restarting it"),
+                Err(error) => tracing::warn!(%error, "cannot start the API server"),
             }
             if begun.elapsed() > PAUSE_MAX {
                 pause = PAUSE;
@@ -43,7 +44,7 @@ pub(super) fn serve(node: &Node, args: &Agent) -> Result<()> {
             pause = (pause * 2).min(PAUSE_MAX);
         }
     };
-    // Of its own, as the kernel ends what a thread has started with that thread.
+    // A dedicated thread, because the parent-death signal is sent when the spawning thread exits.
     thread::Builder::new().name("api".to_owned()).spawn(keep).context("cannot start a thread for the API")?;
     Ok(())
 }
@@ -57,7 +58,7 @@ fn run(program: &Path, words: &[OsString], log: Option<&Path>) -> io::Result<Exi
     command.status()
 }
 
-/// What makes this program the API of the same node.
+/// The arguments that run this binary as the API server of the same node.
 fn words(node: &Node, args: &Agent) -> Vec<OsString> {
     let flag = |name: &str, value: OsString| [OsString::from(name), value];
     let mut words = node.flags();

@@ -1,8 +1,8 @@
-//! `completion`, and what the scripts that it prints ask at each press of the key.
+//! Shell completion: the `completion` command, and the hidden `__complete` command that its scripts call on each Tab.
 //!
-//! `skep __complete WORD…` answers as cobra's programs do, so that docker's own scripts can ask skep, too: a line for each word
-//! that may stand in the place of the last, what it does after a tab; then a colon and the sum of [`NO_SPACE`] and
-//! [`NO_FILES`]. It prints no error, and its words are never read as those of a command.
+//! `skep __complete WORD…` follows cobra's protocol, so that Docker's own scripts work with skep too: one line per
+//! candidate for the last word, with its description after a tab; then a colon and the sum of [`NO_SPACE`] and
+//! [`NO_FILES`]. It prints no errors, and never runs its arguments as a command.
 
 mod names;
 mod typed;
@@ -17,12 +17,12 @@ use crate::args::system::Completion;
 use crate::args::usage;
 use crate::format::output;
 
-/// The word goes on after what it is completed to.
+/// Directive: do not add a space after the completion.
 const NO_SPACE: u8 = 2;
-/// Where there is no such word, it is not a file either.
+/// Directive: do not fall back to file name completion.
 const NO_FILES: u8 = 4;
 
-/// What stands in the scripts for the name that is completed.
+/// The placeholder for the command name in the scripts.
 const NAME: &str = "NAME";
 
 /// `completion`
@@ -46,7 +46,7 @@ pub(crate) fn script(shell: Shell, name: &str) -> String {
     }
 }
 
-/// The words to be completed, if that is asked for.
+/// The words to complete, if this is a `__complete` invocation.
 pub(crate) fn asked_for(words: &[OsString]) -> Option<&[OsString]> {
     match words {
         [_, asked, words @ ..] if asked == "__complete" => Some(words),
@@ -54,7 +54,7 @@ pub(crate) fn asked_for(words: &[OsString]) -> Option<&[OsString]> {
     }
 }
 
-/// Prints what the last of the words may be.
+/// Prints the candidates for the last word.
 pub(crate) fn answer(words: &[OsString]) -> i32 {
     let words: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let Typed { beginning, wanted, node } = Typed::read(&words);

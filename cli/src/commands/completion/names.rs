@@ -1,4 +1,4 @@
-//! The names of what there is, for somebody who is typing one: soon or not at all.
+//! Lists object names (containers, images, services…) for shell completion, with a timeout.
 
 use std::ffi::OsString;
 use std::sync::mpsc;
@@ -22,10 +22,10 @@ use crate::commands::network;
 use crate::context::{self, Node};
 use crate::rootless;
 
-/// How long somebody waits who has only pressed a key; a busy machine takes some seconds.
+/// How long completion may keep the user waiting; a busy host takes a few seconds.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The names of these kinds of things on the node that the flags mean; those that cannot be had are left out.
+/// The names of objects of these kinds on the node that `flags` select. Kinds that cannot be listed are skipped.
 pub(super) fn of(kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
     if kinds.is_empty() {
         return Vec::new();
@@ -33,7 +33,7 @@ pub(super) fn of(kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
     let Some((node, _presence)) = enter(flags) else { return Vec::new() };
     let deadline = Instant::now() + PATIENCE;
     let (sender, receiver) = mpsc::channel();
-    // What takes longer ends with the process.
+    // A listing that times out ends with the process.
     let listing = move || {
         for kind in kinds {
             sender.send(list(&node, *kind).unwrap_or_default()).ok();
@@ -45,7 +45,7 @@ pub(super) fn of(kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
     std::iter::from_fn(next).flatten().collect()
 }
 
-/// The node as `ps` finds it, and the user's share in his namespaces.
+/// Opens the node as `ps` would, and joins the user's rootless namespaces.
 fn enter(flags: &[String]) -> Option<(Node, Option<Presence>)> {
     let words = ["skep"].into_iter().chain(flags.iter().map(String::as_str)).chain(["ps"]);
     let cli = usage::parse(&words.map(OsString::from).collect::<Vec<_>>()).ok()?;
@@ -53,7 +53,7 @@ fn enter(flags: &[String]) -> Option<(Node, Option<Presence>)> {
     rootless::settle(&command, &mut global).ok()?;
     let node = Node::new(&global, "error".to_owned()).ok()?;
     let roots = node.engine().roots();
-    // The first command makes directories, and after the machine's start starts containers: more than a key is to do.
+    // The first command creates directories and, after a boot, starts containers. Completion must not trigger that.
     if ![&roots.root, &roots.run_root].into_iter().all(|root| root.join("containers").exists()) {
         return None;
     }

@@ -1,5 +1,5 @@
-//! What the word that is being typed may be, by those before it: read from the tree of commands, whose flags have their words
-//! in their help.
+//! Determines what can complete the last word of a command line, from the preceding words and the clap command tree. A
+//! flag's allowed values are parsed from its help text.
 //!
 //! Pure: [`super::names`] knows which containers and services there are.
 
@@ -13,10 +13,10 @@ use crate::args::usage;
 /// States in which a container has processes.
 const ACTIVE: &[&str] = &["running", "paused", "restarting"];
 
-/// What has names.
+/// A kind of named object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Containers in one of these states; in any, where there is none.
+    /// Containers in one of these states, or in any state if the list is empty.
     Container(&'static [&'static str]),
     /// Images that have a name.
     Image,
@@ -46,25 +46,25 @@ const EVERYTHING: &[Kind] = &[
     Kind::Config,
 ];
 
-/// A word that may be meant.
+/// A completion candidate.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
-    /// It.
+    /// The word to insert.
     pub text: String,
-    /// What it does, if the help says so.
+    /// Its description from the help, if any.
     pub about: String,
 }
 
-/// What a word may be; nothing of it where only its user can know.
+/// The sources of candidates for a word; all empty for free-form values.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
-    /// One of these.
+    /// Fixed candidates.
     pub words: Vec<Candidate>,
-    /// The name of something that is there.
+    /// Kinds of existing objects whose names are candidates.
     pub names: &'static [Kind],
-    /// What follows the name in the same word.
+    /// The suffix appended to such a name.
     pub then: &'static str,
-    /// A path.
+    /// Whether file paths are candidates.
     pub files: bool,
 }
 
@@ -86,16 +86,16 @@ impl Wanted {
 /// The word that is being typed.
 #[derive(Debug)]
 pub(super) struct Typed {
-    /// What is there of it; of `--flag=value` the value.
+    /// The prefix typed so far; for `--flag=value`, only the value.
     pub beginning: String,
-    /// What it may be.
+    /// The sources of its candidates.
     pub wanted: Wanted,
-    /// The flags before it that say which node is meant.
+    /// The preceding global flags, which select the node.
     pub node: Vec<String>,
 }
 
 impl Typed {
-    /// The last of these words, which come after the program's name.
+    /// Analyzes the last of `words`, which exclude the program name.
     pub(super) fn read(words: &[String]) -> Self {
         let (last, before) = words.split_last().map_or(("", words), |(last, before)| (last.as_str(), before));
         let mut line = Line {
@@ -114,13 +114,13 @@ impl Typed {
     }
 }
 
-/// A command line as far as it was read.
+/// Parser state for a partial command line.
 struct Line {
-    /// The command that it has led to.
+    /// The subcommand reached so far.
     command: Command,
     /// Its name, with those above it.
     path: Vec<String>,
-    /// How many of its arguments are there that are no flags.
+    /// The number of positional arguments so far.
     positionals: usize,
     /// What follows is no flag, whatever it begins with.
     flags_ended: bool,
@@ -170,7 +170,7 @@ impl Line {
         if word.starts_with("--") {
             return self.flag(word).filter(|_| !word.contains('=')).filter(has_value);
         }
-        // Several in one word end with the first that has a value: what follows there is that.
+        // Combined short flags end at the first one that takes a value: the rest of the word is that value.
         let letters = word.trim_start_matches('-');
         let mut before_value = letters.char_indices().take_while(|(_, letter)| *letter != '=');
         let (at, flag) =
@@ -178,7 +178,7 @@ impl Line {
         (at + 1 == letters.len()).then_some(flag)
     }
 
-    /// What a word may be with which the line ends, and the part of it that counts.
+    /// The candidate sources for the last word, and the prefix to match them against.
     fn last<'a>(&self, word: &'a str) -> (Wanted, &'a str) {
         if let Some(flag) = &self.awaited {
             return (self.argument(flag), word);
@@ -241,7 +241,7 @@ fn help(argument: &Arg) -> String {
     argument.get_help().map(ToString::to_string).unwrap_or_default()
 }
 
-/// The words that a help lists: `("active", "pause", "drain")`.
+/// The values that a help text lists: `("active", "pause", "drain")`.
 fn listed(help: &str) -> Option<Vec<&str>> {
     let mut lists = help.split('(').skip(1).filter_map(|rest| rest.split_once(')'));
     lists.find_map(|(list, _)| {
@@ -254,7 +254,7 @@ fn of_flag(verb: &str, name: &str, value: &str) -> Wanted {
     match name {
         "config" | "config-add" | "config-rm" => Wanted::names(&[Kind::Config]),
         "image" => Wanted::names(&[Kind::Image]),
-        // What builds have under these names is no object of skep's.
+        // For `build`, these flags do not name skep objects.
         "config-from" | "network" | "network-add" | "network-rm" if verb != "build" => Wanted::names(&[Kind::Network]),
         "secret" | "secret-add" | "secret-rm" if verb != "build" => Wanted::names(&[Kind::Secret]),
         "after" | "after-rm" => Wanted::names(&[Kind::Service]),
@@ -274,7 +274,7 @@ fn of_flag(verb: &str, name: &str, value: &str) -> Wanted {
 
 fn of_positional(noun: &str, verb: &str, value: &str) -> Wanted {
     match value {
-        // They are the engine's that made them.
+        // OCI containers belong to the engine that created them.
         "CONTAINER" if noun == "oci" => Wanted::default(),
         "CONTAINER" => Wanted::names(containers(verb)),
         "SRC_PATH" | "DEST_PATH" if noun == "service" => {
@@ -283,7 +283,7 @@ fn of_positional(noun: &str, verb: &str, value: &str) -> Wanted {
         "SRC_PATH" | "DEST_PATH" if noun == "compose" => Wanted::files(),
         "SRC_PATH" | "DEST_PATH" => Wanted { names: &[Kind::Container(&[])], then: ":", ..Wanted::files() },
         "IMAGE" | "NAME" | "REPOSITORY" | "SOURCE_IMAGE" | "TARGET_IMAGE" => Wanted::names(&[Kind::Image]),
-        // It is to be new.
+        // The name must be a new one.
         "CONFIG" | "NETWORK" | "SECRET" | "VOLUME" if verb == "create" => Wanted::default(),
         "CONFIG" => Wanted::names(&[Kind::Config]),
         "NETWORK" => Wanted::names(&[Kind::Network]),
@@ -301,7 +301,7 @@ fn of_positional(noun: &str, verb: &str, value: &str) -> Wanted {
     }
 }
 
-/// The containers with which a command can do something.
+/// The containers that a command can act on.
 fn containers(verb: &str) -> &'static [Kind] {
     match verb {
         "attach" | "exec" | "pause" | "top" => &[Kind::Container(&["running"])],

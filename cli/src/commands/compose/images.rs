@@ -1,4 +1,4 @@
-//! The images of a project: built by `skep build`, or pulled.
+//! Builds or pulls the images of a Compose project. Builds go through `skep build`.
 
 use std::ffi::OsString;
 use std::fs;
@@ -19,12 +19,12 @@ use crate::commands::image;
 use crate::context::Node;
 use crate::{defaults, failure};
 
-/// When the images of a project that is to be up are had.
+/// Command-line options for building and pulling a project's images before it starts.
 #[derive(Debug, Default)]
 pub(super) struct Fresh<'a> {
-    /// Build those that can be.
+    /// Build every service that has a `build` section.
     pub(super) builds: bool,
-    /// Whatever the services say.
+    /// A pull policy that overrides those of the services.
     pub(super) pull: Option<&'a str>,
     pub(super) is_quiet: bool,
 }
@@ -70,7 +70,7 @@ pub(super) fn pull(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
     Ok(code)
 }
 
-/// Sees to it that the images of services are here.
+/// Builds or pulls the images of `services`, as their pull policies require.
 pub(super) fn have(node: &Node, project: &Project, services: &[&str], fresh: &Fresh<'_>) -> Result<()> {
     for (key, service) in services.iter().filter_map(|key| Some((*key, project.services.get(*key)?))) {
         let (image, platform) = (image_of(project, key), PlatformChoice::read(service.platform.as_deref())?);
@@ -87,7 +87,7 @@ pub(super) fn have(node: &Node, project: &Project, services: &[&str], fresh: &Fr
                 let is_here = node.engine().has_image(&image, &platform, policy)?;
                 match &service.build {
                     _ if is_here => {}
-                    // What a registry may have is built here rather than looked for, as docker's Compose does.
+                    // Build instead of trying the registry first, as Docker Compose does.
                     Some(build) if policy != PullPolicy::Always => build_one(node, project, key, build, &[])?,
                     _ => image::pull::for_container(node, &image, &platform, fresh.is_quiet)?,
                 }
@@ -97,7 +97,7 @@ pub(super) fn have(node: &Node, project: &Project, services: &[&str], fresh: &Fr
     Ok(())
 }
 
-/// When the image of a service is pulled: what the command says comes first.
+/// The pull policy of a service; the command-line flag takes precedence.
 fn policy(service: &Service, fresh: &Fresh<'_>) -> Result<ImagePolicy> {
     let policy = match fresh.pull {
         Some(word) => ImagePolicy::read(word).map(Some),
@@ -106,7 +106,7 @@ fn policy(service: &Service, fresh: &Fresh<'_>) -> Result<ImagePolicy> {
     Ok(policy.map_err(Error::msg)?.unwrap_or(ImagePolicy::Missing))
 }
 
-/// What comes of it for the image that is here now.
+/// Resolves a policy against the age of the local image.
 fn policy_now(node: &Node, image: &str, policy: ImagePolicy) -> Result<PullPolicy> {
     Ok(match policy {
         ImagePolicy::Always => PullPolicy::Always,
@@ -116,11 +116,11 @@ fn policy_now(node: &Node, image: &str, policy: ImagePolicy) -> Result<PullPolic
     })
 }
 
-/// Builds the image of a service as `skep build` does with the same words.
+/// Builds a service's image by running `skep build` with equivalent flags.
 fn build_one(node: &Node, project: &Project, key: &str, build: &model::Build, more: &[String]) -> Result<()> {
     let words = words(project, key, build)?.into_iter().chain(more.iter().cloned());
     warn(unbuilt(project, key, build).as_slice());
-    // There until the build has ended; what is built from stays as it is.
+    // The temporary file lives until the build ends; the build context is not modified.
     let written = build.dockerfile_inline.as_deref().map(written).transpose()?;
     let words = words.chain(written.iter().map(|file| format!("--file={}", file.path().display())));
     let context = context(project, build);
@@ -139,14 +139,14 @@ fn build_one(node: &Node, project: &Project, key: &str, build: &model::Build, mo
     }
 }
 
-/// A Dockerfile that the project's file has in it, as a file.
+/// Writes an inline Dockerfile to a temporary file.
 fn written(text: &str) -> Result<NamedTempFile> {
-    let file = NamedTempFile::new().context("cannot make a temporary file")?;
+    let file = NamedTempFile::new().context("cannot create a temporary file")?;
     fs::write(file.path(), text).with_context(|| format!("cannot write {}", file.path().display()))?;
     Ok(file)
 }
 
-/// For what an image is built: as its service says, or else for this machine if the build is for such, too.
+/// The platform to build for: the service's, or else the host's if the build lists it, or else the first one listed.
 fn platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Option<&'a String> {
     let is_of_here = |text: &&String| text.parse::<Platform>().is_ok_and(|platform| Platform::host().runs(&platform));
     let asked = project.services.get(key).and_then(|service| service.platform.as_ref());
@@ -154,7 +154,7 @@ fn platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Opt
     asked.filter(|text| !text.is_empty()).or_else(listed)
 }
 
-/// Says that there is one image, where a file asks for several.
+/// Warns that only one image is built when the file lists several platforms.
 fn unbuilt(project: &Project, key: &str, build: &model::Build) -> Option<Warning> {
     let built = platform(project, key, build).filter(|_| build.platforms.len() > 1)?;
     let words =
@@ -162,12 +162,12 @@ fn unbuilt(project: &Project, key: &str, build: &model::Build) -> Option<Warning
     Some(project.warning(&["services", key, "build", "platforms"], words))
 }
 
-/// What is built from: the project's directory where nothing is said.
+/// The build context; defaults to the project directory.
 fn context(project: &Project, build: &model::Build) -> String {
     build.context.clone().unwrap_or_else(|| project.directory.display().to_string())
 }
 
-/// Refuses what `skep build` has no flags for.
+/// Rejects build options that `skep build` has no flags for.
 fn check(project: &Project, key: &str, build: &model::Build) -> Result<()> {
     let is_asked = |text: &Option<String>| text.as_deref().is_some_and(|text| text != "false");
     let has_both = build.dockerfile_inline.is_some() && build.dockerfile.is_some();
@@ -175,13 +175,17 @@ fn check(project: &Project, key: &str, build: &model::Build) -> Result<()> {
     let is_another =
         !build.platforms.is_empty() && platform.is_some_and(|platform| !build.platforms.contains(platform));
     let refused = [
-        ("dockerfile_inline", has_both, "dockerfile names another one: leave one of them out"),
-        ("entitlements", !build.entitlements.is_empty(), "no step of a build gets more rights than the others"),
-        ("no_cache_filter", !build.no_cache_filter.is_empty(), "all stages are built anew or none: use no_cache"),
-        ("platforms", is_another, "the service's own platform has to be among them"),
-        ("privileged", build.privileged == Some(true), "no step of a build gets more rights than the others"),
-        ("provenance", is_asked(&build.provenance), "images are built without attestations: leave it out"),
-        ("sbom", is_asked(&build.sbom), "images are built without attestations: leave it out"),
+        ("dockerfile_inline", has_both, "cannot be combined with dockerfile: remove one of them"),
+        ("entitlements", !build.entitlements.is_empty(), "build steps cannot be given extra privileges"),
+        (
+            "no_cache_filter",
+            !build.no_cache_filter.is_empty(),
+            "the cache cannot be disabled for individual stages: use no_cache",
+        ),
+        ("platforms", is_another, "must include the service's platform"),
+        ("privileged", build.privileged == Some(true), "build steps cannot be given extra privileges"),
+        ("provenance", is_asked(&build.provenance), "attestations are not supported: remove this key"),
+        ("sbom", is_asked(&build.sbom), "attestations are not supported: remove this key"),
     ];
     match refused.iter().find(|(_, is_asked, _)| *is_asked) {
         Some((field, _, words)) => Err(anyhow!(project.refused(&["services", key, "build", field], words))),
@@ -189,22 +193,22 @@ fn check(project: &Project, key: &str, build: &model::Build) -> Result<()> {
     }
 }
 
-/// A secret as `--secret` has it.
+/// Formats a build secret as the value of `--secret`.
 fn secret(project: &Project, key: &str, asked: &model::FileMount) -> Result<String> {
     let id = asked.target.as_deref().unwrap_or(&asked.source);
     let refused = |words: String| anyhow!(project.refused(&["services", key, "build", "secrets"], words));
     match project.secrets.get(&asked.source) {
         Some(model::Blob { file: Some(file), .. }) => Ok(format!("id={id},src={file}")),
-        // Those of `.env` are not this process'.
+        // Variables from `.env` are not in this process's environment.
         Some(model::Blob { environment: Some(name), .. }) if std::env::var_os(name).is_none() => {
             Err(refused(format!("environment variable {name:?} is not set: export it")))
         }
         Some(model::Blob { environment: Some(name), .. }) => Ok(format!("id={id},env={name}")),
-        _ => Err(refused(format!("secret {:?} is neither a file nor a variable of this machine", asked.source))),
+        _ => Err(refused(format!("secret {:?} must come from a local file or an environment variable", asked.source))),
     }
 }
 
-/// The flags of `skep build` that say the same.
+/// Converts a `build` section to flags of `skep build`.
 fn words(project: &Project, key: &str, build: &model::Build) -> Result<Vec<String>> {
     check(project, key, build)?;
     let secrets = build.secrets.iter().map(|asked| secret(project, key, asked)).collect::<Result<_>>()?;
@@ -239,7 +243,7 @@ fn words(project: &Project, key: &str, build: &model::Build) -> Result<Vec<Strin
     push("pull", is(build.pull));
     if let Some(file) = &build.dockerfile {
         let context = PathBuf::from(context(project, build));
-        // Directories of this machine are absolute by now; elsewhere the file is looked for beside the rest.
+        // A local context is absolute by now; in a remote context the Dockerfile path stays relative.
         let file = if context.is_absolute() { context.join(file) } else { PathBuf::from(file) };
         push("file", vec![file.display().to_string()]);
     }
@@ -318,7 +322,7 @@ pub(crate) mod tests {
             assert_eq!(warning.is_some(), is_warned, "{keys}");
         }
         let error = words_for(&project("build: {platforms: [linux/s390x]}\n    platform: linux/arm64")).unwrap_err();
-        let expected = "/srv/compose.yaml:3: services.app.build.platforms: the service's own platform has to be";
+        let expected = "/srv/compose.yaml:3: services.app.build.platforms: must include the service's platform";
         assert!(error.to_string().starts_with(expected), "{error}");
     }
 
@@ -327,14 +331,17 @@ pub(crate) mod tests {
         for (keys, expected) in [
             (
                 "dockerfile: Other, dockerfile_inline: FROM a",
-                "/srv/compose.yaml:3: services.app.build.dockerfile_inline: dockerfile names another",
+                "/srv/compose.yaml:3: services.app.build.dockerfile_inline: cannot be combined with dockerfile",
             ),
-            ("context: ., privileged: true", "/srv/compose.yaml:3: services.app.build.privileged: no step"),
-            ("context: ., sbom: true", "/srv/compose.yaml:3: services.app.build.sbom: images are built without"),
-            ("context: ., no_cache_filter: a", "/srv/compose.yaml:3: services.app.build.no_cache_filter: all stages"),
+            ("context: ., privileged: true", "/srv/compose.yaml:3: services.app.build.privileged: build steps"),
+            ("context: ., sbom: true", "/srv/compose.yaml:3: services.app.build.sbom: attestations are not supported"),
+            (
+                "context: ., no_cache_filter: a",
+                "/srv/compose.yaml:3: services.app.build.no_cache_filter: the cache cannot be disabled",
+            ),
             (
                 "context: ., secrets: [far]",
-                "/srv/compose.yaml:3: services.app.build.secrets: secret \"far\" is neither",
+                "/srv/compose.yaml:3: services.app.build.secrets: secret \"far\" must come from",
             ),
         ] {
             let error = flags(keys).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! What there is: `compose ls`, and of a project `ps`, `images`, `port` and `top`.
+//! The read-only Compose commands: `compose ls`, `ps`, `images`, `port` and `top`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
@@ -64,7 +64,7 @@ pub(super) fn ps(node: &Node, flags: &ProjectFlags, args: &ListFlags) -> Result<
     Ok(0)
 }
 
-/// A table, or in JSON one array, as docker's Compose has it for all but `ps`.
+/// Prints a table or a single JSON array, as Docker Compose does for all commands but `ps`.
 fn print(list: List<'_>, format: Option<&str>) -> Result<i32> {
     match format {
         Some("json") => output::line(Value::Array(list.rows))?,
@@ -123,7 +123,7 @@ pub(super) fn images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result
                 rows.push(image_row(member.name(), &image, now));
                 ids.insert(image.id);
             }
-            // Somebody has removed it by force.
+            // The image was force-removed.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error.into()),
         }
@@ -144,7 +144,7 @@ pub(super) fn images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result
     print(List { columns, more: &[], rows }, args.format.as_deref())
 }
 
-/// The image of a container: for people where it is said what time it is, else for programs.
+/// The row for a container's image: human-readable if `now` is given, otherwise with raw values for JSON.
 fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
     let name = image.repo_tags.first().and_then(|name| name.rsplit_once(':'));
     let (repository, tag) = name.unwrap_or(if now.is_some() { (NONE, NONE) } else { ("", "") });

@@ -1,4 +1,4 @@
-//! The output of several containers as one, each line with who has said it.
+//! `compose logs`: merges the logs of several containers, and prefixes each line with its container's name.
 
 use std::io::IsTerminal;
 
@@ -46,15 +46,15 @@ pub(super) fn run(node: &Node, project: &Project, args: &Logs) -> Result<i32> {
     })
 }
 
-/// What is said, and by which of the containers.
+/// A stream of log entries, each with the index of its container.
 pub(super) type Said = SelectAll<BoxStream<'static, Result<(usize, LogEntry)>>>;
 
-/// The logs of containers, as lines come. Of those there are, one container's come after the other's.
+/// Merges the containers' logs as lines arrive. Existing lines come one container after the other.
 pub(super) async fn merged(engine: &Engine, members: &[Member], options: LogOptions) -> Result<Said> {
     let mut logs = Vec::new();
     for (index, member) in members.iter().enumerate() {
         let log = match engine.logs(&member.container.id, options.clone()).await {
-            // Its driver keeps nothing.
+            // Its log driver does not store logs.
             Err(error) if error.kind() == ErrorKind::NotSupported => {
                 warn(&[format!("{}: {error}", member.name())]);
                 continue;
@@ -66,7 +66,7 @@ pub(super) async fn merged(engine: &Engine, members: &[Member], options: LogOpti
     Ok(select_all(logs))
 }
 
-/// What stands before the lines of each container.
+/// Writes log lines with a per-container prefix.
 pub(super) struct Names {
     prefixes: Vec<String>,
     timestamps: bool,
@@ -85,10 +85,10 @@ impl Names {
         Self { prefixes: names.iter().enumerate().map(prefix).collect(), timestamps: flags.timestamps }
     }
 
-    /// False when nobody reads any more.
+    /// Writes one entry. Returns false if the reader has closed the pipe.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The write failed.
     pub(super) fn write(&self, index: usize, entry: &LogEntry) -> Result<bool> {
         let mut before = self.prefixes.get(index).cloned().unwrap_or_default();
         if self.timestamps {

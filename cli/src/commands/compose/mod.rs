@@ -1,4 +1,4 @@
-//! `skep compose …`: a project on this machine.
+//! `skep compose …`: runs a Compose project on this host.
 
 mod images;
 mod list;
@@ -28,7 +28,7 @@ use crate::context::{self, Node};
 use crate::failure;
 use crate::format::output;
 
-/// Runs one of them.
+/// Runs a `compose` subcommand.
 pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
     let flags = &args.project;
     match args.command {
@@ -63,7 +63,7 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
     }
 }
 
-/// Says what becomes of a project; standard output is for its containers.
+/// Prints a progress event to stderr; stdout is reserved for container output.
 fn tell(news: News) {
     eprintln!(" {news}");
 }
@@ -76,7 +76,8 @@ fn members(node: &Node, project: &Project, services: &[String]) -> Result<Vec<Me
     Ok(members)
 }
 
-/// The container of a service that runs and has this number, or the first of them; one of `run` where there is no other.
+/// The service's running container with this index, or its first one. Falls back to a one-off container of `compose
+/// run`.
 fn running<'a>(members: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
     let is_meant = |member: &&Member| {
         member.is_running() && member.service == service && index.is_none_or(|index| member.number == index)
@@ -106,7 +107,7 @@ fn config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
 
 /// `compose down`
 fn down(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
-    // Also what was started by its profile goes.
+    // Also remove services that were started through a profile.
     let flags = ProjectFlags { profile: vec!["*".to_owned()], ..flags.clone() };
     let project = project::of_flags(&flags, &[], false)?;
     let is_removed = |service: &Service| match args.rmi.as_deref() {
@@ -145,7 +146,7 @@ fn start(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> 
     let members = members(node, &project, services)?;
     let is_own = |member: &&Member| !member.is_one_off && project.services.contains_key(&member.service);
     let own: Vec<&Member> = members.iter().filter(is_own).collect();
-    // Of a service that nobody names, there may be none: it has been scaled to nothing, or never been up.
+    // A service that was not named may have no container: it was scaled to zero or never started.
     if let Some(service) = services.iter().find(|service| !own.iter().any(|member| member.service == **service)) {
         bail!("service {service:?} has no container to start: see `skep compose up`");
     }
@@ -213,7 +214,7 @@ fn copy(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
         _ if members.is_empty() => bail!("no container found for service {service:?}"),
         Way::Out { .. } => members.truncate(1),
         Way::In { from, .. } if from == "-" && members.len() > 1 => {
-            bail!("the standard input can be copied to one container only: name it with --index")
+            bail!("STDIN can be copied to only one container: select it with --index")
         }
         Way::In { .. } => {}
     }
@@ -227,7 +228,7 @@ fn copy(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
     Ok(0)
 }
 
-/// `compose push`: what is built here and has a name of its own.
+/// `compose push`: pushes the images of services that have both `build` and `image`.
 fn push(node: &Node, flags: &ProjectFlags, args: &Push) -> Result<i32> {
     let project = project::of_flags(flags, &args.services, false)?;
     for key in project.selected(&args.services, args.include_deps).map_err(|error| anyhow!(error))? {

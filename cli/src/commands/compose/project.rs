@@ -1,4 +1,4 @@
-//! Which project a command means, of `compose` and of `stack` alike: its files, its variables, its name.
+//! Locates and loads the Compose project for `compose` and `stack` commands: its files, variables and name.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -8,17 +8,17 @@ use skep_compose::{Environment, Loaded, Project, Request, complete, is_name, loa
 
 use crate::args::compose::ProjectFlags;
 
-/// What a project's file is called where nobody names it, those first that are taken first.
+/// Default Compose file names, in order of precedence.
 const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 
-/// The file that is set over it.
+/// Default names of the override file.
 const OVERRIDES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 
 /// What stands for the standard input.
 const STDIN: &str = "-";
 
-/// What is asked of a project's files.
+/// Options for loading a project.
 #[derive(Debug, Default)]
 pub(crate) struct Wanted<'a> {
     pub(crate) files: Vec<PathBuf>,
@@ -26,17 +26,17 @@ pub(crate) struct Wanted<'a> {
     pub(crate) name: Option<String>,
     pub(crate) env_files: &'a [String],
     pub(crate) profiles: &'a [String],
-    /// Services that are meant whatever their profiles.
+    /// Services to enable regardless of their profiles.
     pub(crate) services: Vec<String>,
     pub(crate) is_raw: bool,
     /// The caller's variables.
     pub(crate) environment: Environment,
 }
 
-/// The project of `compose`.
+/// Loads the project that the flags of `compose` select.
 ///
 /// # Errors
-/// There is no file, or one says what cannot be.
+/// No Compose file is found, or one is invalid.
 pub(crate) fn of_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
     let mut environment = variables();
     let env_files = or_listed(&flags.env_file, &environment, "COMPOSE_ENV_FILES", ",");
@@ -45,7 +45,7 @@ pub(crate) fn of_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) 
         let (directory, env_files) = (directory(files, given)?, absolute(&env_files)?);
         complete(environment, &directory, &env_files, &read_file).map_err(|error| anyhow!(error))
     };
-    // Which files there are can be said by such a file, and beside them may be another one.
+    // An env file can name the Compose files, and their directory can hold another env file.
     complete_beside(&paths(&flags.file), &mut environment)?;
     let separator = variable(&environment, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
     let files = match paths(&or_listed(&flags.file, &environment, "COMPOSE_FILE", &separator)) {
@@ -86,7 +86,7 @@ fn variable(environment: &Environment, name: &str) -> Option<String> {
     environment.get(name).filter(|value| !value.is_empty()).cloned()
 }
 
-/// What flags say, or else a variable.
+/// The flag's values, or else the list in an environment variable.
 fn or_listed(given: &[String], environment: &Environment, name: &str, separator: &str) -> Vec<String> {
     if !given.is_empty() {
         return given.to_vec();
@@ -108,20 +108,20 @@ fn read_file(path: &Path) -> io::Result<String> {
     Ok(skep_compose::decode(&std::fs::read(path)?))
 }
 
-/// Where a project is: where the user says, or its first file is.
+/// The project directory: the one given, or else that of the first file.
 fn directory(files: &[PathBuf], given: Option<&str>) -> Result<PathBuf> {
     let beside = files.first().filter(|file| *file != Path::new(STDIN)).and_then(|file| file.parent());
     let directory = given.map(Path::new).or(beside).filter(|directory| !directory.as_os_str().is_empty());
     let directory =
-        std::path::absolute(directory.unwrap_or(Path::new("."))).context("there is no working directory")?;
-    // A project is called as its directory, which `..` does not tell.
+        std::path::absolute(directory.unwrap_or(Path::new("."))).context("cannot determine the working directory")?;
+    // The project is named after its directory, so `..` must be resolved.
     Ok(match directory.file_name() {
         Some(_) => directory,
         None => std::fs::canonicalize(&directory).unwrap_or(directory),
     })
 }
 
-/// Reads a project; what its user should know goes to the standard error.
+/// Loads a project, and prints its warnings to stderr.
 ///
 /// # Errors
 /// As [`of_flags`].
@@ -149,7 +149,7 @@ pub(crate) fn read(wanted: Wanted<'_>) -> Result<Project> {
         read: &read,
     };
     let Loaded { mut project, warnings } = load(&request).map_err(|error| anyhow!(error))?;
-    // Who lists projects is elsewhere.
+    // `compose ls` may run in another directory.
     for file in project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
         *file = std::path::absolute(&*file)?;
     }
@@ -157,12 +157,12 @@ pub(crate) fn read(wanted: Wanted<'_>) -> Result<Project> {
     Ok(project)
 }
 
-/// The files of this directory, or of the nearest one above that has some.
+/// Finds the default Compose files in the working directory or the nearest ancestor that has one.
 fn found() -> Result<Vec<PathBuf>> {
-    let here = std::env::current_dir().context("there is no working directory")?;
+    let here = std::env::current_dir().context("cannot determine the working directory")?;
     for directory in here.ancestors() {
         let first = |names: [&str; 4]| {
-            // What is in this directory goes by its name alone.
+            // Files in the working directory keep a relative name.
             let place = |name: &str| if directory == here { PathBuf::from(name) } else { directory.join(name) };
             names.into_iter().map(place).find(|path| path.is_file())
         };
@@ -173,7 +173,7 @@ fn found() -> Result<Vec<PathBuf>> {
     bail!("no configuration file provided: not found: name one, or go to a directory with a {}", FILES[0])
 }
 
-/// Tells what the user should know.
+/// Prints warnings to stderr.
 pub(crate) fn warn(warnings: &[impl std::fmt::Display]) {
     for warning in warnings {
         eprintln!("WARNING: {warning}");

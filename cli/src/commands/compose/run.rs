@@ -1,4 +1,4 @@
-//! `compose run` and `compose exec`: a command in a container of a service, one of its own or one that runs.
+//! `compose run` and `compose exec`: run a command in a new one-off container of a service, or in a running one.
 
 use std::io::IsTerminal;
 
@@ -92,7 +92,7 @@ pub(super) fn run(node: &Node, project: &Project, args: Run) -> Result<i32> {
     }
 }
 
-/// What the flags say in place of the service.
+/// Overrides the service's settings with the flags of `compose run`.
 fn change(request: &mut CreateContainer, args: &Run, project: &Project, service: &str) -> Result<()> {
     let name = || format!("{}-{service}-run-{}", project.name, names::short_id(&names::random_id()));
     request.name = Some(args.name.clone().unwrap_or_else(name));
@@ -104,7 +104,7 @@ fn change(request: &mut CreateContainer, args: &Run, project: &Project, service:
         config.entrypoint = Some(entrypoint.split_whitespace().map(str::to_owned).collect());
     }
     let given = env::merged(&args.environment.env_file, &args.environment.env).map_err(Error::msg)?;
-    // A name that has no value here leaves the service's.
+    // A variable without a value keeps the service's value.
     let given = given.into_iter().filter(|variable| variable.contains('='));
     config.env = Some(overridden(config.env.take().into_iter().flatten().chain(given)));
     config.user = args.user.clone().unwrap_or_else(|| config.user.clone());
@@ -121,7 +121,7 @@ fn change(request: &mut CreateContainer, args: &Run, project: &Project, service:
     args.volume.iter().try_for_each(|text| mount_over(host, project, text))
 }
 
-/// Mounts what `--volume` says, in the place of what the service has there.
+/// Adds a `--volume` mount, replacing the service's mount at the same target.
 fn mount_over(host: &mut HostConfig, project: &Project, text: &str) -> Result<()> {
     let mut asked = mount::short(text).map_err(Error::msg)?;
     if let Some(volume) = project.volumes.get(&asked.source) {

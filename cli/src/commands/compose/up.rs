@@ -67,7 +67,7 @@ fn how(args: &Flags) -> Up {
     }
 }
 
-/// Shows what containers say until they have ended, or the user has them stopped.
+/// Streams the containers' logs until they exit or the user interrupts.
 async fn attended(
     engine: &Engine,
     project: &Project,
@@ -94,7 +94,7 @@ async fn attended(
             return Ok(code.unwrap_or_default());
         }
         tokio::select! {
-            // Cancel-safe, all of them: what is not taken stays where it is.
+            // All branches are cancel-safe: an item that is not taken stays in its stream.
             line = said.try_next(), if !is_silent => match line? {
                 Some((index, entry)) => {
                     if !names.write(index, &entry)? {
@@ -122,11 +122,11 @@ async fn attended(
         }
     }
     stop(engine, project, &members, args.timeout).await?;
-    // What was said last.
+    // Print the remaining log lines.
     while let Some((index, entry)) = said.try_next().await? {
         names.write(index, &entry)?;
     }
-    // Where another one has ended first.
+    // Collect the selected service's exit code if another container exited first.
     while let Some((member, ended)) = ends.next().await {
         let ended = ended?;
         code = code.or_else(|| is_meant(member).then_some(ended));
@@ -134,7 +134,7 @@ async fn attended(
     Ok(code.unwrap_or_default())
 }
 
-/// Stops containers, and kills them when the user does not want to wait for that.
+/// Stops the containers, and kills them on another Ctrl+C.
 async fn stop(engine: &Engine, project: &Project, members: &[Member], timeout: Option<i64>) -> Result<()> {
     let members: Vec<&Member> = members.iter().collect();
     tokio::select! {
@@ -143,7 +143,7 @@ async fn stop(engine: &Engine, project: &Project, members: &[Member], timeout: O
     }
 }
 
-/// Whether others wait for a service to complete: that it has stops nobody.
+/// Whether other services wait for this one to complete, in which case its exit does not abort the project.
 fn is_step(project: &Project, service: &str) -> bool {
     let mut needed = project.services.values().filter_map(|other| other.depends_on.get(service));
     needed.any(|dependency| dependency.condition == Condition::Completed)

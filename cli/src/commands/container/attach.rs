@@ -1,4 +1,4 @@
-//! `attach`.
+//! `attach`: connects the terminal to a running container.
 
 use anyhow::{Result, bail};
 use skep_runtime::Attach;
@@ -24,7 +24,7 @@ pub(crate) fn run(node: &Node, args: &Args) -> Result<i32> {
     Ok(exit_code(terminal::attend(session, signals, &options(&args.flags))?))
 }
 
-/// What the flags say of the user's end.
+/// Converts the flags to terminal options.
 pub(crate) fn options(flags: &AttachFlags) -> terminal::Options {
     let forward = if flags.sig_proxy { Forward::UnlessRaw } else { Forward::Never };
     terminal::Options { detach_keys: flags.detach_keys.clone(), forward }

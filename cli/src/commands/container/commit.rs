@@ -1,4 +1,4 @@
-//! `commit`.
+//! `commit`: creates an image from a container's changes.
 
 use anyhow::{Result, bail};
 use skep_engine::images::CommitContainer;

@@ -1,4 +1,4 @@
-//! `cp`.
+//! `cp`: copies files between a container and the host, as a tar stream.
 
 use std::io::{self, Read, Write};
 use std::thread;
@@ -29,7 +29,7 @@ pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
             let theirs = thread::Builder::new().spawn_scoped(scope, move || {
                 let copied = runtime.copy_in(&to, &path, placement, Owner::OfArchive, &mut reader);
                 if copied.is_ok() {
-                    // What follows the archive: whoever writes it is not to miss its reader.
+                    // Drain what follows the archive, so that the writer gets no broken pipe.
                     io::copy(&mut reader, &mut io::sink()).ok();
                 }
                 copied
@@ -41,7 +41,7 @@ pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
     }
     .map_err(|error| anyhow!("cannot start a thread for the copy: {error}"))?;
     let size = match theirs.map_err(|_| anyhow!("the copy was interrupted"))? {
-        // This side gave up first, and says why.
+        // The host side failed first, and has the real error.
         Err(Error::Copy { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe && ours.is_err() => ours?,
         theirs => {
             theirs?;
@@ -52,30 +52,30 @@ pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
     Ok(0)
 }
 
-/// From where to where.
+/// The direction and endpoints of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Way {
     /// To this machine, or to standard output (`-`).
     Out {
         /// A container or a task.
         from: String,
-        /// In it.
+        /// The path in the container.
         path: String,
-        /// Here.
+        /// The path on the host.
         to: String,
     },
     /// From this machine, or from standard input (`-`).
     In {
-        /// Here.
+        /// The path on the host.
         from: String,
         /// A container or a task.
         to: String,
-        /// In it.
+        /// The path in the container.
         path: String,
     },
 }
 
-/// Tells by the colon which of the two is in a container.
+/// Determines from the colon which of the two paths is in a container.
 ///
 /// # Errors
 /// Both are, or neither.
@@ -95,7 +95,7 @@ fn inside(place: &str) -> Option<(String, String)> {
     is_name.then(|| (name.to_owned(), path.to_owned()))
 }
 
-/// Takes an archive to its place on this machine; its size in bytes.
+/// Extracts an archive on the host, or writes it to stdout. Returns its size in bytes.
 ///
 /// # Errors
 /// It cannot be written.
@@ -108,18 +108,18 @@ pub(crate) fn receive(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Re
     } else {
         let devices = unpack_here(to, flags.archive, &mut archive)?;
         if devices > 0 {
-            eprintln!("WARNING: devices left out: {devices} (with --archive they are made here too)");
+            eprintln!("WARNING: devices left out: {devices} (use --archive to create them)");
         }
-        // What pads it: whoever writes it is not to miss its reader.
+        // Drain the padding, so that the writer gets no broken pipe.
         io::copy(&mut archive, &mut io::sink())?;
     }
     Ok(archive.bytes)
 }
 
-/// Makes an archive of what is at a place on this machine; its size in bytes.
+/// Archives a host path, or copies stdin. Returns the size in bytes.
 ///
 /// # Errors
-/// It cannot be read, or nobody takes it.
+/// The source cannot be read, or the archive cannot be written.
 pub(crate) fn send(from: &str, flags: &CopyFlags, archive: impl Write) -> io::Result<u64> {
     let mut archive = Counted { inner: archive, bytes: 0 };
     match from {
@@ -143,7 +143,7 @@ pub(crate) fn tell(way: &Way, flags: &CopyFlags, size: u64) {
     }
 }
 
-/// Counts what goes through.
+/// Counts the bytes read or written.
 struct Counted<T> {
     inner: T,
     bytes: u64,

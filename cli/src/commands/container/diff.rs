@@ -1,4 +1,4 @@
-//! `diff`.
+//! `diff`: lists the changes to a container's filesystem.
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 
@@ -21,7 +21,7 @@ pub(crate) fn run(node: &Node, args: &Diff) -> Result<i32> {
     });
     let told = told.and_then(|()| out.flush().map_err(Error::Pipe));
     match told {
-        // A reader who has gone away is no error.
+        // A closed pipe is not an error.
         Err(Error::Pipe(source) | Error::Runtime(skep_runtime::Error::Copy { source, .. }))
             if source.kind() == ErrorKind::BrokenPipe =>
         {

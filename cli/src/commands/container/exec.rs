@@ -1,4 +1,4 @@
-//! `exec`.
+//! `exec`: runs a command in a running container.
 
 use anyhow::Result;
 use skep_runtime::ExecOptions;
@@ -24,10 +24,10 @@ pub(crate) fn run(node: &Node, args: Exec) -> Result<i32> {
     })
 }
 
-/// What the flags say.
+/// Converts the flags to exec options.
 ///
 /// # Errors
-/// A file of variables cannot be read, or there is no terminal to type on.
+/// An env file cannot be read, or an interactive TTY is requested and stdin is not a terminal.
 pub(crate) fn options(flags: &ExecFlags, words: Vec<String>) -> Result<ExecOptions> {
     let options = ExecOptions {
         args: words,
@@ -47,9 +47,9 @@ pub(crate) fn options(flags: &ExecFlags, words: Vec<String>) -> Result<ExecOptio
     Ok(options)
 }
 
-/// How `exec` ends when the program was not run; `code` is what the failure itself says.
+/// The error for a command that could not be run; `code` is the underlying error's exit code.
 pub(crate) fn refusal(error: &anyhow::Error, code: Option<i32>) -> anyhow::Error {
-    // Docker's client ends with 1 for what the engine refuses, such as an unknown container.
+    // The Docker CLI exits with 1 for engine errors, such as an unknown container.
     let code = code.filter(|code| *code != 125).unwrap_or(1);
     Failure { message: format!("Error: {}", failure::chain(error)), code }.into()
 }

@@ -1,4 +1,4 @@
-//! `export`.
+//! `export`: writes a container's filesystem as a tar archive.
 
 use std::io::BufWriter;
 

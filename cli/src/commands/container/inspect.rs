@@ -13,7 +13,7 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
     show(&args.containers, args.format.as_deref(), |name| object(node, name, args.size))
 }
 
-/// One container, in docker's shape.
+/// A container as Docker's inspect JSON.
 pub(crate) fn object(node: &Node, name: &str, size: bool) -> Result<Value> {
     Ok(serde_json::to_value(node.engine().inspect_container(name, size)?)?)
 }

@@ -38,7 +38,7 @@ pub(crate) fn start(node: &Node, args: &Start) -> Result<i32> {
     })
 }
 
-/// Tells what the user should know, as docker does.
+/// Prints warnings to stderr, as Docker does.
 pub(crate) fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("WARNING: {warning}");
@@ -95,7 +95,7 @@ pub(crate) fn remove(node: &Node, args: &Remove) -> Result<i32> {
     each_at_once(&args.containers, &|name| match remove_one(node, name, how) {
         Ok(()) => Ok(name.to_owned()),
         Err(error) if args.force && failure::kind(&error) == Some(ErrorKind::NotFound) => {
-            // As docker: it is said, but what was asked for is so.
+            // As in Docker: print the error but succeed, since the container is gone.
             eprintln!("Error: {error}");
             Ok(String::new())
         }

@@ -1,4 +1,4 @@
-//! `ps`.
+//! `ps`: lists containers.
 
 use anyhow::Result;
 use jiff::Timestamp;
@@ -14,7 +14,7 @@ use crate::format::output::{self, Column, List};
 use crate::format::{human, table};
 use crate::parse::filter;
 
-/// Of the plain table.
+/// The columns of the default table.
 const COLUMNS: [Column; 7] = [
     ("CONTAINER ID", "ID"),
     ("IMAGE", "Image"),
@@ -31,7 +31,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
         (true, _) => Some(1),
         (false, last) => last.and_then(|last| usize::try_from(last).ok()).filter(|last| *last > 0),
     };
-    // Whoever asks for it by a template need not ask twice.
+    // A template that uses `.Size` implies `--size`.
     let size = args.size || args.list.format.as_ref().is_some_and(|format| format.contains(".Size"));
     let brief = args.list.format.is_none();
     let request = ListContainers { all: args.all, limit, size, brief, filters: filter::all(&args.list.filter) };
@@ -41,14 +41,14 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     if brief && args.list.quiet {
         output::print(&rows.map(|container| id(container, args.no_trunc) + "\n").collect::<String>())?;
     } else if brief && !size {
-        // Nobody asks for a field by its name.
+        // Fast path: without a template, no field is looked up by name.
         let header = COLUMNS.map(|(title, _)| title.to_owned());
         let rows = std::iter::once(header).chain(rows.map(|container| cells(container, now, args.no_trunc)));
         output::print(&table::aligned(&rows.map(Vec::from).collect::<Vec<_>>()))?;
     } else {
         print(rows.map(|container| row(container, now, args.no_trunc)).collect(), args)?;
     }
-    // The process ends: to free them piece by piece takes as long as to print them.
+    // The process is about to exit, and freeing these takes as long as printing them.
     std::mem::forget(containers);
     Ok(0)
 }
@@ -91,7 +91,7 @@ fn cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMN
     ]
 }
 
-/// A container with what templates may ask of it.
+/// A container's row, with all fields that templates can use.
 pub(crate) fn row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value {
     let labels: Vec<String> = container.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mounts: Vec<String> = container.mounts.iter().map(|mount| cut(mount_name(mount), 15, no_trunc)).collect();
@@ -122,20 +122,20 @@ fn cut(text: &str, limit: usize, no_trunc: bool) -> String {
     if no_trunc { text.to_owned() } else { human::ellipsis(text, limit) }
 }
 
-/// What it has written, and all of it where that is known.
+/// The size of the writable layer, and the total size if known.
 fn size(container: &Summary) -> String {
     let shown = |bytes: i64| human::size(bytes as f64, 3);
     let written = shown(container.size_rw.unwrap_or(0));
     container.size_root_fs.map_or(written.clone(), |all| format!("{written} (virtual {})", shown(all)))
 }
 
-/// The platform of this machine, whose containers these are; a variant is not told, as docker has it.
+/// The host's platform, without the variant, as in Docker.
 fn platform() -> String {
     let host = Platform::host();
     format!("{}/{}", host.os, host.architecture)
 }
 
-/// A volume's name, the host's path, or the place of what is in memory.
+/// The volume name, the host path, or the target of a tmpfs mount.
 fn mount_name(mount: &MountPoint) -> &str {
     let names = [&mount.name, &mount.source, &mount.destination];
     names.into_iter().find(|name| !name.is_empty()).map_or("", String::as_str)

@@ -1,4 +1,4 @@
-//! `logs`.
+//! `logs`: prints or follows a container's log.
 
 use std::io::Write;
 
@@ -47,11 +47,10 @@ pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
     Ok(0)
 }
 
-/// Writes a line of one of several containers where that has said it, with what stands before it. False when nobody reads any
-/// more.
+/// Writes a prefixed log line to the stream it came from. Returns false if the reader has closed the pipe.
 ///
 /// # Errors
-/// It cannot be written.
+/// The write failed.
 pub(crate) fn write(stream: LogStream, before: &str, said: &[u8]) -> Result<bool> {
     let mut line = before.as_bytes().to_vec();
     line.extend(said);

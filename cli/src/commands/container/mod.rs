@@ -1,4 +1,4 @@
-//! `skep container …` and its short cuts.
+//! `skep container …` and its top-level aliases.
 
 pub(crate) mod attach;
 pub(crate) mod commit;
@@ -23,7 +23,7 @@ use anyhow::Result;
 use crate::args::container::Command;
 use crate::context::Node;
 
-/// Runs one of them.
+/// Runs a `container` subcommand.
 pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Attach(args) => attach::run(node, &args),

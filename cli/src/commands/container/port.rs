@@ -1,4 +1,4 @@
-//! `port`.
+//! `port`: lists a container's published ports.
 
 use anyhow::{Result, bail};
 use skep_engine::docker::container::Port;

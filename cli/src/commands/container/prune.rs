@@ -1,4 +1,4 @@
-//! `container prune`, and the question that every `prune` asks.
+//! `container prune`, and the confirmation prompt and report shared by all `prune` commands.
 
 use std::io::Write;
 
@@ -22,7 +22,7 @@ pub(crate) fn run(node: &Node, args: &Prune) -> Result<i32> {
     Ok(0)
 }
 
-/// Asks, as docker does; no terminal to ask is a no.
+/// Prompts for confirmation, as Docker does. No input counts as no.
 pub(crate) fn confirmed(warning: &str) -> Result<bool> {
     print!("{warning}\nAre you sure you want to continue? [y/N] ");
     std::io::stdout().flush()?;
@@ -35,13 +35,13 @@ pub(crate) fn confirmed(warning: &str) -> Result<bool> {
     Ok(yes)
 }
 
-/// What was removed, and how much was gained.
+/// Prints the removed objects and the reclaimed space.
 pub(crate) fn report(title: &str, removed: &[String], bytes: u64) -> Result<()> {
     list(title, removed)?;
     total(bytes)
 }
 
-/// What was removed.
+/// Prints the removed objects.
 pub(crate) fn list(title: &str, removed: &[String]) -> Result<()> {
     match removed.is_empty() {
         true => Ok(()),
@@ -49,7 +49,7 @@ pub(crate) fn list(title: &str, removed: &[String]) -> Result<()> {
     }
 }
 
-/// How much was gained.
+/// Prints the reclaimed space.
 pub(crate) fn total(bytes: u64) -> Result<()> {
     output::line(format!("Total reclaimed space: {}", human::size(bytes as f64, 4)))
 }

@@ -1,4 +1,4 @@
-//! From the flags of `run` and `create` to docker's request.
+//! Converts the flags of `run` and `create` to Docker's container create request.
 
 use anyhow::{Context, Result, anyhow, bail};
 use skep_common::HealthCheck;
@@ -22,7 +22,7 @@ fn said<T>(result: Result<T, String>) -> Result<T> {
     result.map_err(|error| anyhow!(error))
 }
 
-/// What a user's flags ask for. The terminal that the container begins with has this many rows and columns.
+/// Builds the request from the flags. `terminal` is the initial terminal size in rows and columns.
 pub(crate) fn from_flags(
     flags: &ContainerFlags,
     words: &[String],
@@ -148,7 +148,7 @@ fn resources(flags: &ContainerFlags) -> Result<Resources> {
     })
 }
 
-/// What is asked of processors and memory.
+/// Converts the CPU and memory flags to resource limits.
 pub(crate) fn limits(processors: &CpuFlags, memory: &MemoryFlags) -> Resources {
     let signed = |value: Option<u64>| value.map(|value| i64::try_from(value).unwrap_or(i64::MAX));
     Resources {
@@ -167,7 +167,7 @@ pub(crate) fn limits(processors: &CpuFlags, memory: &MemoryFlags) -> Resources {
     }
 }
 
-/// Where docker's client puts what is mounted: a request has a place for each flag.
+/// Mounts, split as the Docker CLI does: the request has a separate field for each flag.
 struct Mounts {
     binds: Vec<String>,
     volumes: Named<Empty>,
@@ -188,7 +188,7 @@ fn mounts(flags: &ContainerFlags) -> Result<Mounts, String> {
     let (mut binds, mut volumes) = (Vec::new(), Named::default());
     for spec in &given {
         match as_bind(spec) {
-            // Nothing but a place, which may have something else.
+            // Only a target: an anonymous volume, which another mount may override.
             Some(text) if text == spec.target => volumes.set(&text, Empty {}),
             Some(text) => binds.push(text),
             // A colon in the working directory's name.
@@ -198,7 +198,7 @@ fn mounts(flags: &ContainerFlags) -> Result<Mounts, String> {
     Ok(Mounts { binds, volumes, mounts, tmpfs })
 }
 
-/// What `--publish` asks for, by the container's ports.
+/// The port bindings of `--publish`, keyed by container port.
 pub(crate) fn published(publish: &[String]) -> Result<Named<Option<Vec<PortBinding>>>> {
     let mut bindings = Named::<Option<Vec<PortBinding>>>::default();
     for text in publish {
@@ -227,7 +227,7 @@ fn exposed(expose: &[String]) -> Result<Named<Empty>> {
     Ok(ports)
 }
 
-/// A seccomp profile is given as a file and handed on as its content; what else is asked for, the engine knows.
+/// Replaces the path of a seccomp profile with the file's contents. Other options are passed to the engine unchanged.
 pub(crate) fn security_options(given: &[String]) -> Result<Vec<String>> {
     let read = |text: &String| match text.split_once('=').or_else(|| text.split_once(':')) {
         Some(("seccomp", "unconfined" | "builtin")) | None => Ok(text.clone()),
@@ -243,7 +243,7 @@ pub(crate) fn security_options(given: &[String]) -> Result<Vec<String>> {
     given.iter().map(read).collect()
 }
 
-/// A health check as docker's request has it.
+/// Converts a health check to Docker's request format.
 fn health_config(spec: HealthCheck) -> HealthConfig {
     HealthConfig {
         test: Some(spec.test),
@@ -255,7 +255,7 @@ fn health_config(spec: HealthCheck) -> HealthConfig {
     }
 }
 
-/// `--device`: `SOURCE[:TARGET][:MODE]`, or the name that the device has on its node.
+/// Parses `--device`: `SOURCE[:TARGET][:MODE]`, or a CDI device name.
 pub(crate) fn device(text: &str) -> Result<DeviceMapping> {
     if is_cdi_device(text) {
         return Ok(DeviceMapping { path_on_host: text.to_owned(), ..DeviceMapping::default() });
@@ -322,7 +322,7 @@ fn networks(flags: &ContainerFlags) -> Result<(String, Named<EndpointSettings>)>
     Ok((mode.to_owned(), endpoints))
 }
 
-/// A network to join, as docker says it.
+/// Converts a network attachment to Docker's endpoint settings.
 pub(crate) fn endpoint(spec: &NetworkSpec) -> EndpointSettings {
     let addresses = EndpointAddresses {
         ipv4_address: spec.address.map(|address| address.to_string()),

@@ -90,7 +90,7 @@ fn create_from_flags(
     Ok(created)
 }
 
-/// Sees to it that the image is here.
+/// Pulls the image if the pull policy requires it.
 fn have_image(node: &Node, flags: &ContainerFlags, policy: PullPolicy, request: &CreateContainer) -> Result<()> {
     let image = &request.body.config.image;
     let platform = PlatformChoice::read(flags.platform.as_deref())?;
@@ -128,7 +128,7 @@ fn in_foreground(container: &NewContainer, args: &Run, streams: Attach) -> Resul
     }
 }
 
-/// Gives back what was lent to a container that is gone.
+/// Releases the swarm leases of a removed container.
 pub(crate) fn release(node: &Node, leases: &[Lease]) -> Result<()> {
     Ok(node.engine().release_blocking(leases)?)
 }

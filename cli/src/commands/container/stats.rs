@@ -1,4 +1,4 @@
-//! `stats`.
+//! `stats`: shows live resource usage of containers.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ fn samples(runtime: &Runtime, args: &Stats) -> Result<Vec<StatsSample>> {
     Ok(samples)
 }
 
-/// What a container uses since the sample `before`, in the words of the table.
+/// The table row for a container's usage since the sample `before`.
 pub(crate) fn row(sample: &StatsSample, before: Option<&StatsSample>, no_trunc: bool) -> Value {
     let (stats, host) = (sample.cgroup.clone().unwrap_or_default(), sample.memory_total);
     let cpu = before.map_or(0.0, |old| {

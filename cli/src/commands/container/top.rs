@@ -1,4 +1,4 @@
-//! `top`.
+//! `top`: lists a container's processes.
 
 use anyhow::Result;
 use skep_engine::docker::container::Top as Processes;
@@ -15,7 +15,7 @@ pub(crate) fn run(node: &Node, args: &Top) -> Result<i32> {
     Ok(0)
 }
 
-/// As ps(1) prints them.
+/// Formats processes as ps(1) does.
 pub(crate) fn table_of(processes: Processes) -> String {
     table::aligned(&std::iter::once(processes.titles).chain(processes.processes).collect::<Vec<_>>())
 }

@@ -1,4 +1,4 @@
-//! `update`.
+//! `update`: changes the resource limits and restart policy of containers.
 
 use anyhow::{Result, anyhow, bail};
 use skep_engine::containers::UpdateContainer;

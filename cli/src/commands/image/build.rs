@@ -1,4 +1,4 @@
-//! `build`, by buildah or by a BuildKit that listens somewhere.
+//! `build`: builds an image with buildah, or with a BuildKit daemon if one is configured.
 
 pub(crate) mod buildkit;
 
@@ -44,11 +44,11 @@ pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
     };
     let details = match built.image {
         Some(id) => finish(node, args, id, &tags, quiet)?,
-        // What went elsewhere has no name here, and the id that BuildKit tells.
+        // The result was exported, so it has no local name; use the ID that BuildKit reports.
         None => {
             if let Some(id) = id_elsewhere(&built.details) {
                 write_id(args, id)?;
-                // An archive may have gone to the same place.
+                // Only with `--push`: otherwise an archive may have been written to stdout.
                 if quiet && args.push {
                     output::line(id)?;
                 }
@@ -62,7 +62,7 @@ pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
     Ok(0)
 }
 
-/// How the build is shown: as the flag says, or else the variable.
+/// The progress mode: from the flag, or else from the environment variable.
 fn progress(flag: &str, variable: Option<String>) -> Result<String> {
     match variable.filter(|way| flag == "auto" && !way.is_empty()) {
         Some(way) if PROGRESS.contains(&way.as_str()) => Ok(way),
@@ -71,18 +71,18 @@ fn progress(flag: &str, variable: Option<String>) -> Result<String> {
     }
 }
 
-/// Puts an image's id where `--iidfile` wants it.
+/// Writes the image ID to the `--iidfile`, if given.
 fn write_id(args: &Build, id: &str) -> Result<()> {
     let Some(path) = &args.iidfile else { return Ok(()) };
     std::fs::write(path, id).with_context(|| format!("cannot write {path}"))
 }
 
-/// The id of an image that is not here; what is no image has none.
+/// The ID of an exported image; `None` if the result is not an image.
 fn id_elsewhere(details: &Map<String, Value>) -> Option<&str> {
     ["containerimage.config.digest", "containerimage.digest"].iter().find_map(|key| details.get(*key)?.as_str())
 }
 
-/// Tells of an image that is here now, and pushes it if that is wanted; returns what docker's clients write down of it.
+/// Reports a locally stored image and pushes it if requested. Returns the JSON for `--metadata-file`.
 fn finish(node: &Node, args: &Build, id: ImageId, tags: &[Reference], quiet: bool) -> Result<Value> {
     write_id(args, &id.to_string())?;
     if quiet {
@@ -91,7 +91,7 @@ fn finish(node: &Node, args: &Build, id: ImageId, tags: &[Reference], quiet: boo
         output::line(format!("Successfully built {}", human::short_id(&id.to_string())))?;
         tags.iter().try_for_each(|tag| output::line(format!("Successfully tagged {}", tag.familiar())))?;
     }
-    // Where no registry knows it, it goes by its id.
+    // An image that is not pushed has its ID as its digest.
     let mut digest = id.to_string();
     if args.push {
         let options = context::registry_options()?;
@@ -126,9 +126,9 @@ fn with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildIma
         for text in texts {
             let repositories = match parse::cache_repositories(text) {
                 Ok(repositories) => repositories,
-                // It would only have made it faster.
+                // A cache source only speeds up the build.
                 Err(error) if name == "cache-from" => {
-                    eprintln!("WARNING: --{name} {text} is left out: {error}");
+                    eprintln!("WARNING: ignoring --{name} {text}: {error}");
                     continue;
                 }
                 Err(error) => bail!("invalid --{name}: {error}"),
@@ -136,7 +136,7 @@ fn with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildIma
             request.options.extend(repositories.into_iter().map(|repository| (name.to_owned(), repository)));
         }
     }
-    // It reads files and variables by itself.
+    // buildah reads the files and variables itself.
     for (name, values) in [("secret", &args.secret), ("ssh", &args.ssh)] {
         request.options.extend(values.iter().map(|value| (name.to_owned(), value.clone())));
     }
@@ -149,7 +149,7 @@ fn with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildIma
     Ok(node.engine().build_image(&request, streams)?)
 }
 
-/// The flags that whoever builds knows by the same names.
+/// The flags that both builders accept under the same names.
 fn options(args: &Build) -> Vec<(String, String)> {
     let arguments = env::resolved(&args.build_arg, env::of_process);
     let lists = [

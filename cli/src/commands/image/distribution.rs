@@ -1,4 +1,4 @@
-//! `image distribution`.
+//! `image distribution`: shows which nodes have each service image.
 
 use anyhow::Result;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! `history`.
+//! `history`: lists the build steps of an image.
 
 use anyhow::Result;
 use jiff::Timestamp;

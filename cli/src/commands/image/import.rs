@@ -1,4 +1,4 @@
-//! `import`.
+//! `import`: creates an image from a filesystem tarball.
 
 use std::fs::File;
 use std::io;

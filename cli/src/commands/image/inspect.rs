@@ -15,7 +15,7 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
     show(&args.images, args.format.as_deref(), |name| object(node, name, &platform))
 }
 
-/// One image, in docker's shape.
+/// An image as Docker's inspect JSON.
 pub(crate) fn object(node: &Node, name: &str, platform: &PlatformChoice) -> Result<Value> {
     Ok(serde_json::to_value(node.engine().inspect_image(name, platform)?)?)
 }

@@ -1,4 +1,4 @@
-//! `images`.
+//! `images`: lists local images.
 
 use anyhow::Result;
 use jiff::Timestamp;
@@ -72,7 +72,7 @@ fn row(image: &Summary, name: &Name<'_>, no_trunc: bool, now: Timestamp) -> Valu
         .filter(|seconds| *seconds != NEVER_SECONDS)
         .and_then(|seconds| Timestamp::from_second(seconds).ok());
     let size = human::size(image.size as f64, 3);
-    // Not asked for is -1.
+    // A value that was not requested is -1.
     let known = |number: i64, shown: String| if number < 0 { "N/A".to_owned() } else { shown };
     let of_shared = |bytes: i64| known(image.shared_size, human::size(bytes as f64, 4));
     json!({

@@ -23,7 +23,7 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
         eprintln!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
     }
     let kept = match (&args.username, &args.password) {
-        // A file that cannot be read, or a program that is missing, is no reason not to ask.
+        // If the credential file is unreadable or the helper is missing, prompt instead.
         (None, None) => logins::kept_login(args.server.as_deref(), &context::environment()).unwrap_or_default(),
         _ => None,
     };
@@ -43,7 +43,7 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
     Ok(0)
 }
 
-/// Tries what is kept of the last login; whether the registry still takes it.
+/// Tries the stored credentials, and returns whether the registry still accepts them.
 fn login_again(node: &Node, kept: &Request) -> bool {
     eprintln!("Authenticating with existing credentials... [Username: {}]\n", kept.username);
     eprintln!("To login with a different account, run 'skep logout' followed by 'skep login'\n");
@@ -59,7 +59,7 @@ fn login_again(node: &Node, kept: &Request) -> bool {
     }
 }
 
-/// Has the swarm's services pull with the same from now on.
+/// Updates the credentials that the swarm's services use for this registry.
 fn renew(node: &Node, request: &Request, server: &str) {
     if !node.engine().is_in_swarm() {
         return;
@@ -74,15 +74,15 @@ fn renew(node: &Node, request: &Request, server: &str) {
     match renewed {
         Ok(true) => eprintln!("The swarm's services pull with the new credentials, too."),
         Ok(false) => {}
-        // A swarm that is away is no reason to refuse the login.
+        // An unreachable swarm does not fail the login.
         Err(error) => eprintln!(
-            "WARNING! The swarm's services keep the credentials that they have, until you log in again: {}",
+            "WARNING! Swarm services keep their old credentials until you log in again: {}",
             failure::chain(&error)
         ),
     }
 }
 
-/// What the flags say, and what they do not; no answer means who was there before.
+/// Takes credentials from the flags and prompts for the rest. An empty username selects the previous one.
 fn request(args: &Login, before: Option<String>) -> Result<Request> {
     let user = match (&args.username, before) {
         (Some(user), _) => user.clone(),

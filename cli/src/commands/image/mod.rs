@@ -18,7 +18,7 @@ use anyhow::{Result, bail};
 use crate::args::image::Command;
 use crate::context::Node;
 
-/// Runs one of them.
+/// Runs an `image` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Build(args) => build::run(node, &args),
@@ -37,12 +37,12 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     }
 }
 
-/// The one platform that images are to be for, where docker takes several: an image here has no others below it.
+/// The single `--platform` value. Docker accepts several, but a local image in skep has only one platform.
 fn only_platform(given: &[String]) -> Result<Option<&str>> {
     match given {
         [] => Ok(None),
         [platform] => Ok(Some(platform.as_str())),
-        _ => bail!("an image here is for one platform: give --platform once, and not {}", given.join(", ")),
+        _ => bail!("local images have a single platform: give --platform once (got {})", given.join(", ")),
     }
 }
 
@@ -68,7 +68,7 @@ mod tests {
         };
         for line in ["save --platform a --platform b x", "load --platform a,b", "rmi --platform a --platform b x"] {
             let refused = said(&format!("skep {line}")).unwrap_err();
-            assert!(refused.ends_with("give --platform once, and not a, b"), "{line}: {refused}");
+            assert!(refused.ends_with("give --platform once (got a, b)"), "{line}: {refused}");
         }
         assert_eq!(said("skep save --platform linux/amd64 x").unwrap().as_deref(), Some("linux/amd64"));
         assert_eq!(said("skep load").unwrap(), None);

@@ -22,7 +22,7 @@ pub(crate) fn run(node: &Node, args: &Pull) -> Result<i32> {
         output::line("Using default tag: latest")?;
     }
     let pulled = told(node, &reference, &platform, args.quiet)?;
-    // Of a single manifest there was nothing to choose.
+    // A single-platform manifest is pulled whatever platform was requested.
     if let Some(Err(other)) = args.platform.as_ref().map(|_| node.engine().inspect_image(&args.image, &platform)) {
         eprintln!("WARNING: {other}");
     }
@@ -33,7 +33,7 @@ pub(crate) fn run(node: &Node, args: &Pull) -> Result<i32> {
     Ok(0)
 }
 
-/// Everything that the repository has.
+/// Pulls every tag of the repository.
 fn all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<i32> {
     let Some(repository) = Reference::repository(&args.image) else {
         bail!("tag can't be used with --all-tags/-a");
@@ -56,7 +56,7 @@ fn all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<i32> 
     Ok(0)
 }
 
-/// Signatures and their like have tags beside those of the images.
+/// Signatures and similar artifacts have tags too, but are not images.
 fn is_no_image(error: &anyhow::Error) -> bool {
     error.downcast_ref::<skep_engine::Error>().is_some_and(skep_engine::Error::is_no_image)
 }
@@ -93,7 +93,7 @@ fn canonical(reference: &Reference) -> String {
     reference.canonical()
 }
 
-/// The image of `run` and `create`: as docker, what is said goes to the standard error.
+/// Pulls the image for `run` and `create`. As in Docker, progress goes to stderr.
 pub(crate) fn for_container(node: &Node, image: &str, platform: &PlatformChoice, quiet: bool) -> Result<()> {
     let reference = reference(image)?;
     if quiet {

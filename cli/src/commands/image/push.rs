@@ -1,4 +1,4 @@
-//! `push`.
+//! `push`: uploads images to a registry.
 
 use std::io::IsTerminal;
 

@@ -43,7 +43,7 @@ pub(crate) fn prune(node: &Node, args: &Prune) -> Result<i32> {
     Ok(0)
 }
 
-/// Says which images went, and returns how many bytes are free again.
+/// Prunes without prompting, prints the removed images, and returns the bytes reclaimed.
 pub(crate) fn prune_now(node: &Node, request: &PruneImages) -> Result<u64> {
     let line = |removed: &Deleted| match removed {
         Deleted::Untagged(name) => format!("untagged: {name}"),

@@ -1,4 +1,4 @@
-//! `search`.
+//! `search`: searches a registry for images.
 
 use anyhow::Result;
 use serde_json::json;

@@ -9,7 +9,7 @@ use crate::args::system::Check;
 use crate::context::{self, Node};
 use crate::format::output::{self, List};
 
-/// `network doctor`: ends with 1 if something is wrong, and was not put right.
+/// `network doctor`: exits with 1 if a problem was found and not repaired.
 pub(crate) fn run(node: &Node, args: &Doctor) -> Result<i32> {
     let examined = match args.all_nodes {
         false => vec![examine_here(node, args.repair)?],
@@ -29,7 +29,7 @@ fn examine_here(node: &Node, repair: bool) -> Result<Examined> {
     Ok(examined)
 }
 
-/// `system check`: ends with 1 if something is found.
+/// `system check`: exits with 1 if a problem was found.
 pub(crate) fn check(node: &Node, args: &Check) -> Result<i32> {
     report(&[node.engine().examine_machine()?], args.format.as_deref())
 }

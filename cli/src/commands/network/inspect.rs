@@ -19,7 +19,7 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
     })
 }
 
-/// One network, in docker's shape: what this machine has of it, and what the swarm knows.
+/// A network as Docker's inspect JSON, combining local and swarm state.
 pub(crate) fn object(node: &Node, name: &str) -> Result<Value> {
     Ok(serde_json::to_value(found(node, name)?)?)
 }

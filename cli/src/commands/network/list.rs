@@ -32,7 +32,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     listed.missing.map_or(Ok(0), |error| Err(error.into()))
 }
 
-/// The networks that are asked for. A swarm is asked only where there is one.
+/// Lists the matching networks. Queries the swarm only if this node is in one.
 pub(crate) fn listed(node: &Node, request: &ListNetworks) -> Result<ListedNetworks> {
     match node.engine().begin_network_list(request)? {
         Some(listed) => Ok(listed),

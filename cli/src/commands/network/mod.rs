@@ -12,7 +12,7 @@ use anyhow::Result;
 use crate::args::network::Command;
 use crate::context::Node;
 
-/// Runs one of them.
+/// Runs a `network` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Connect(args) => connect::run(node, &args),

@@ -37,7 +37,7 @@ pub(crate) fn prune(node: &Node, args: &Prune) -> Result<i32> {
     prune_now(node, &request).map(|()| 0)
 }
 
-/// Says which networks went.
+/// Prunes without prompting, and prints the removed networks.
 pub(crate) fn prune_now(node: &Node, request: &PruneNetworks) -> Result<()> {
     let pruned = match node.engine().begin_network_prune(request)? {
         Some(pruned) => pruned,

@@ -1,4 +1,4 @@
-//! The log in runc's two forms. Engines read it: the last line with the level `error` is the reason for a failure.
+//! Logging in runc's text and JSON formats. Engines take the last `error` line as the reason for a failure.
 
 use std::fmt;
 use std::fs::File;
@@ -15,7 +15,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::args::oci::{LogFormat, Oci};
 
-/// Starts it.
+/// Installs the logger.
 ///
 /// # Errors
 /// The file cannot be opened.

@@ -1,6 +1,6 @@
-//! `oci …`: skep in the place of runc. Its commands, flags, exit codes and outputs are runc's, which engines rely on.
+//! `oci …`: a drop-in replacement for runc. Commands, flags, exit codes and output match runc's, which engines rely on.
 //!
-//! What a command does is in [`skep_runtime::oci`]. Whoever makes a container forks: so no thread is started here.
+//! The commands are implemented in [`skep_runtime::oci`]. Creating a container forks, so no thread may be started here.
 
 mod exec;
 mod log;
@@ -29,10 +29,10 @@ use crate::format::{output, table};
 /// The width of runc's columns.
 const WIDTH_MIN: usize = 12;
 
-/// The names under which the program is this command line and nothing else.
+/// Binary names that select the OCI runtime's command line.
 const OWN_NAMES: [&str; 2] = ["skep-oci", "runc"];
 
-/// What the program is called and with which words, if it is asked for an OCI runtime.
+/// The program name and arguments, if the binary was invoked as an OCI runtime.
 pub(crate) fn asked_for(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
     let name = Path::new(words.first()?).file_name()?;
     match OWN_NAMES.into_iter().find(|own| name == *own) {
@@ -64,12 +64,12 @@ pub(crate) fn main(name: &'static str, words: &[OsString]) -> i32 {
         Ok(code) => code,
         Err(error) => {
             let text = failure::chain(&error);
-            // For whoever reads the log: engines look there for the reason.
+            // Engines look for the reason in the log.
             tracing::error!("{text}");
             if oci.log.is_some() {
                 eprintln!("{text}");
             }
-            // As runc has it: what `exec` ends with is the program's own up to there.
+            // As in runc, `exec` fails with 255: lower exit codes are the executed process's.
             if matches!(oci.command, Some(Command::Exec(_))) { 255 } else { 1 }
         }
     }
@@ -108,7 +108,7 @@ fn dispatch(name: &'static str, oci: &Oci, inherited: Vec<RawFd>) -> Result<i32>
     }
 }
 
-/// A signal's number. With 0, for which there is none, somebody only asks whether it would be delivered.
+/// Parses a signal name or number. Signal 0 only checks whether a signal could be delivered.
 fn number_of(signal: &str) -> Result<i32> {
     if signal == "0" { Ok(0) } else { Ok(signal::parse(signal)?) }
 }
@@ -129,7 +129,7 @@ fn print_whole(document: &Value) -> Result<i32> {
     Ok(0)
 }
 
-/// One line, as engines read them.
+/// Prints JSON on one line, as engines expect.
 fn print_line(document: &Value) -> Result<i32> {
     output::line(document)?;
     Ok(0)
@@ -169,7 +169,7 @@ fn ps(containers: &Containers, args: &Ps) -> Result<i32> {
     }
 }
 
-/// What a container uses, again and again, and each time that its memory has run out, until it stops.
+/// Prints a container's stats periodically, and an event for OOM kills, until it stops.
 fn events(containers: &Containers, args: &Events) -> Result<i32> {
     let mut kills = containers.oom_kills(&args.id)?;
     loop {

@@ -1,4 +1,4 @@
-//! What `update` asks for, as a bundle would.
+//! Converts the flags of `oci update` to the `resources` object of an OCI spec.
 
 use std::io::Read;
 use std::path::Path;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::args::oci::Update;
 
-/// The file's resources, with what the flags say in place of what they name.
+/// Reads the `--resources` file, and overrides its values with the other flags.
 pub(super) fn read(args: &Update) -> Result<Value> {
     let mut resources = match &args.resources {
         Some(path) => from_file(path).with_context(|| format!("cannot read the resources {}", path.display()))?,
@@ -28,7 +28,7 @@ pub(super) fn read(args: &Update) -> Result<Value> {
         ("memory", "limit", json!(args.memory)),
         ("memory", "reservation", json!(args.memory_reservation)),
         ("memory", "swap", json!(args.memory_swap)),
-        // Where none were allowed, the one that is there would be too many already.
+        // With a limit of 0, the existing process would already exceed it.
         ("pids", "limit", json!(args.pids_limit.map(|limit| if limit == 0 { 1 } else { limit }))),
     ] {
         if !value.is_null() {

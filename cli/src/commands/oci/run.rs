@@ -38,7 +38,8 @@ pub(super) fn run(containers: &Containers, args: &Run, systemd: bool) -> Result<
     if !args.detach && !args.no_subreaper {
         nix::sys::prctl::set_child_subreaper(true)?;
     }
-    // Only now, as the process may have executed itself anew until here; what comes is for the program.
+    // Only now, because this process may have re-executed itself until here. Later signals are forwarded to the
+    // container.
     let signals = if args.detach { None } else { Some(Signals::hold_with_children()?) };
     let ended = match (containers.start(id), signals) {
         (Ok(()), None) => return Ok(0),

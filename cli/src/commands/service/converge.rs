@@ -1,4 +1,4 @@
-//! Showing how a service gets to be as it was asked for, as docker does.
+//! Waits for a service to converge, and shows its progress as Docker does.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -10,11 +10,11 @@ use skep_engine::swarm::Swarm;
 
 use crate::format::{human, output};
 
-/// Above it, single tasks are not shown.
+/// With more tasks than this, no per-task progress bars are shown.
 const BARS_MAX: usize = 20;
 const STATE_WIDTH: usize = 9;
 
-/// Waits for one service after the other, until the user does not want to wait any more.
+/// Waits for each service in turn, until the user interrupts.
 pub(crate) async fn wait_for_all(swarm: &Swarm, services: &[String], quiet: bool) -> Result<()> {
     for service in services {
         if !wait(swarm, service, quiet).await? {
@@ -61,7 +61,7 @@ pub(crate) async fn wait(swarm: &Swarm, service: &str, quiet: bool) -> Result<bo
                 Some(event) => board.show(event?),
                 None => return Ok(true),
             },
-            // Polled again where it was.
+            // Cancel-safe: the future is pinned and resumes.
             _ = &mut interrupt => {
                 output::line(format!(
                     "Operation continuing in background.\nUse `skep service ps {service}` to check progress."
@@ -72,10 +72,10 @@ pub(crate) async fn wait(swarm: &Swarm, service: &str, quiet: bool) -> Result<bo
     }
 }
 
-/// What was shown so far.
+/// Renders convergence events as progress lines.
 struct Board {
     screen: Screen,
-    /// Numbers of slots or nodes, as they were seen first.
+    /// The line number of each slot or node, in order of first appearance.
     places: BTreeMap<String, usize>,
 }
 
@@ -133,7 +133,7 @@ impl Board {
             let next = self.places.len() + 1;
             let number = *self.places.entry(task.place.clone()).or_insert(next);
             if number > expected {
-                // A slot went away (scaled down): the numbers begin anew.
+                // A slot was removed (scaled down): restart the numbering.
                 self.places.clear();
                 return;
             }
@@ -147,7 +147,7 @@ impl Board {
     }
 }
 
-/// Lines by name: redrawn in place on a terminal, printed when they change elsewhere.
+/// Named status lines: redrawn in place on a terminal, otherwise printed whenever they change.
 pub(crate) struct Screen {
     terminal: bool,
     quiet: bool,
@@ -178,15 +178,15 @@ impl Screen {
         self.say(name, &format!("{state:STATE_WIDTH$} {}", bar(step, steps)));
     }
 
-    /// The last word, which belongs to no line.
+    /// Prints a final message that belongs to no named line.
     fn end(&self, text: &str) {
         if !self.quiet {
-            // As with every other line.
+            // Write errors are ignored, as for the other lines.
             writeln!(std::io::stdout(), "{text}").ok();
         }
     }
 
-    /// Shows the line of that name, unless it says so already.
+    /// Sets the text of the named line, and prints it if it changed.
     pub(crate) fn say(&mut self, name: &str, text: &str) {
         if self.quiet {
             return;
@@ -205,7 +205,7 @@ impl Screen {
             }
             _ => writeln!(out, "{name}: {text}"),
         };
-        // Whoever reads may have gone away; the service converges all the same.
+        // The reader may have closed the pipe; the service converges anyway.
         written.and_then(|()| out.flush()).ok();
     }
 }

@@ -11,7 +11,7 @@ use crate::args::update::Update;
 use crate::commands::container::request::{device, security_options};
 use crate::parse::env;
 
-/// What the flags ask for.
+/// Converts the flags to a service edit.
 pub(crate) fn of_flags(args: &Update) -> Result<Edit> {
     let mut set = ServiceSpec::default();
     spec::common(&mut set, &args.common)?;
@@ -75,7 +75,7 @@ fn pairs(removed: &[String], added: &[String]) -> Change<String, (String, String
     Change { removed: removed.to_vec(), added: env::pairs(added).into_iter().collect() }
 }
 
-/// Of `NAME` or `NAME=VALUE`, where docker takes both.
+/// The names in a list of `NAME` or `NAME=VALUE`; Docker accepts both.
 fn names(given: &[String]) -> Vec<String> {
     env::pairs(given).into_keys().collect()
 }

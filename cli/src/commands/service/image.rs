@@ -1,4 +1,4 @@
-//! The image of a service, for people.
+//! Formats a service's image name for display.
 
 /// An image as lists show it: without its digest, when it has a tag.
 pub(crate) fn shown(image: &str) -> String {

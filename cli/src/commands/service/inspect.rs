@@ -38,13 +38,13 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
     Ok(code)
 }
 
-/// With the defaults, as docker's client asks for it.
+/// The service as JSON with defaults filled in, as the Docker CLI requests it.
 fn shown(mut service: Service) -> Result<Value> {
     insert_defaults(&mut service.spec);
     Ok(serde_json::to_value(service)?)
 }
 
-/// One service, in docker's shape.
+/// A service as Docker's inspect JSON.
 pub(crate) fn object(node: &Node, name: &str) -> Result<Value> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -52,7 +52,7 @@ pub(crate) fn object(node: &Node, name: &str) -> Result<Value> {
     })
 }
 
-/// One task, in docker's shape.
+/// A task as Docker's inspect JSON.
 pub(crate) fn task(node: &Node, name: &str) -> Result<Value> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;

@@ -65,7 +65,7 @@ fn replicas(service: &Service) -> String {
     let completed = counts.completed_tasks;
     let more = match &mode.replicated_job {
         Some(job) => format!(" ({completed}/{} completed)", job.total_completions.unwrap_or_default()),
-        // Those that are done are no longer wanted.
+        // Completed tasks no longer count as desired.
         None if mode.is_job() => format!(" ({completed}/{} completed)", completed + counts.desired_tasks),
         None if per_node > 0 => format!(" (max {per_node} per node)"),
         None => String::new(),
@@ -88,7 +88,7 @@ fn protocol_of(port: &PortConfig) -> &str {
     port.protocol.as_deref().unwrap_or("tcp")
 }
 
-/// `*:8080->80/tcp`; ports in a row become a range.
+/// `*:8080->80/tcp`; consecutive ports are merged into a range.
 pub(crate) fn merged<'a>(ports: impl IntoIterator<Item = &'a PortConfig>) -> String {
     let numbers = |port: &PortConfig| (port.published_port.unwrap_or_default(), port.target_port.unwrap_or_default());
     let mut ranges: Vec<(&PortConfig, u32)> = Vec::new();

@@ -41,7 +41,7 @@ pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
     })
 }
 
-/// Who said a line: `web.1.abc123@node1    | `. What is named is asked for when its first line comes.
+/// Builds line prefixes such as `web.1.abc123@node1    | `. Each name is looked up once, at its first line.
 struct Names<'a> {
     swarm: &'a Swarm,
     args: &'a Logs,
@@ -58,10 +58,10 @@ impl<'a> Names<'a> {
         Self { swarm, args, services, nodes, slots, details: BTreeMap::new(), width: 0 }
     }
 
-    /// Nothing unless it is asked for.
+    /// The log details prefix; empty without `--details`.
     async fn details(&mut self, line: &ServiceLogLine) -> String {
         if self.args.details && !self.details.contains_key(&line.task_id) {
-            // A task that is gone has none any more.
+            // A removed task has no details.
             let found = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
             self.details.insert(line.task_id.clone(), log_details::prefix(&found));
         }
@@ -72,7 +72,7 @@ impl<'a> Names<'a> {
         if self.args.raw {
             return String::new();
         }
-        // What is gone is shown by its id.
+        // A removed object is shown by its ID.
         if !self.slots.contains_key(&line.task_id) {
             let task = self.swarm.task(&line.task_id).await.unwrap_or_default();
             self.slots.insert(line.task_id.clone(), task.slot.unwrap_or_default());

@@ -1,4 +1,4 @@
-//! `skep service …`.
+//! `skep service …`: creates, inspects and manages swarm services.
 
 pub(crate) mod attach;
 pub(crate) mod converge;
@@ -31,7 +31,7 @@ use crate::args::service::{Command, Common};
 use crate::commands::{events, top};
 use crate::context::Node;
 
-/// Runs one of them.
+/// Runs a `service` subcommand.
 pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Abort(args) => update::step(node, &args, Step::Abort),
@@ -55,7 +55,7 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     }
 }
 
-/// One service, where a missing one has other words than usual.
+/// Looks up a service; a missing one gives `no such service` instead of the usual message.
 async fn get(swarm: &Swarm, name: &str) -> Result<Service> {
     swarm.service(name).await.map_err(|error| match error.kind() {
         ErrorKind::NotFound => anyhow!("no such service: {name}"),
@@ -63,7 +63,7 @@ async fn get(swarm: &Swarm, name: &str) -> Result<Service> {
     })
 }
 
-/// What the flags say about the image.
+/// The flags that control image resolution and registry authentication.
 fn pinning(flags: &Common) -> Pinning {
     Pinning { no_resolve: flags.no_resolve_image, with_auth: flags.with_registry_auth, ..Pinning::default() }
 }

@@ -14,7 +14,7 @@ use crate::format::output;
 /// `service port-forward`
 pub(crate) fn run(node: &Node, args: &PortForward) -> Result<i32> {
     context::block_on(async {
-        // What cannot be reached is said at once, and not to whoever comes first.
+        // Fail now if a port is unreachable, instead of when the first client connects.
         for port in &args.ports {
             drop(node.engine().swarm().await?.connect_to_task(&args.task, port.port).await?);
         }
@@ -26,13 +26,13 @@ pub(crate) fn run(node: &Node, args: &PortForward) -> Result<i32> {
             listening.spawn(serve(node.clone(), args.task.clone(), listener, port.port));
         }
         while let Some(ended) = listening.join_next().await {
-            ended.context("a listener was lost")??;
+            ended.context("a listener task failed")??;
         }
         Ok(0)
     })
 }
 
-/// Takes connections for as long as it is polled. One that fails is the client's loss, and no other's.
+/// Accepts and forwards connections for as long as it is polled. A failed connection does not affect the others.
 async fn serve(node: Node, task: String, listener: TcpListener, port: u16) -> Result<()> {
     let mut open = JoinSet::new();
     loop {
@@ -47,15 +47,15 @@ async fn serve(node: Node, task: String, listener: TcpListener, port: u16) -> Re
                     }
                 });
             }
-            // The client has thought better of it.
+            // The client aborted the connection.
             Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
-            Err(error) => return Err(error).context("cannot take connections"),
+            Err(error) => return Err(error).context("cannot accept connections"),
         }
     }
 }
 
 async fn forward(node: &Node, task: &str, stream: TcpStream, port: u16) -> Result<()> {
-    // A connection of its own to the agent: no client waits for another that reads nothing.
+    // A separate connection to the agent, so that a client that stops reading does not block others.
     let tunnel = node.engine().swarm().await?.connect_to_task(task, port).await?;
     stream.set_nodelay(true)?;
     Ok(tunnel.forward(stream).await.map_err(skep_engine::Error::from)?)

@@ -17,10 +17,10 @@ use skep_engine::services::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 use crate::format::human;
 use crate::parse::placement::{preference_text, resource_texts};
 
-/// How long a new task is watched where the service does not say, nanoseconds.
+/// The default monitoring period for a new task, in nanoseconds.
 const MONITOR_NS: i64 = 5_000_000_000;
 
-/// One service, for people.
+/// Formats a service in human-readable form.
 pub(crate) fn page(service: &Service, networks: &[Network]) -> String {
     let mut text = String::new();
     // Writing to a string does not fail.
@@ -28,19 +28,19 @@ pub(crate) fn page(service: &Service, networks: &[Network]) -> String {
     text
 }
 
-/// What a field says; nothing where it is missing.
+/// The field's text, or an empty string.
 fn said(field: &Option<String>) -> &str {
     field.as_deref().unwrap_or_default()
 }
 
-/// A line for each of these that says something.
+/// One line for each setting that is not empty.
 fn lines(indent: &str, settings: &[(&str, Value)]) -> String {
     let worded = settings.iter().map(|(title, value)| (title, in_words(value)));
     let set = worded.filter(|(_, words)| !words.is_empty());
     set.map(|(title, words)| format!("{indent}{title}:\t{words}\n")).collect::<Vec<_>>().concat()
 }
 
-/// A setting with its parts; nothing for what is missing, empty or off.
+/// Formats a setting and its nested values; empty if it is missing, empty or false.
 fn in_words(value: &Value) -> String {
     let part = |(name, inner): (&String, &Value)| match (name.as_str(), inner, in_words(inner)) {
         ("Mode", Value::Number(mode), _) => Some(format!("Mode={:04o}", mode.as_u64()?)),
@@ -288,11 +288,11 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     Ok(())
 }
 
-/// What docker's page does not say of a container.
+/// Container settings that Docker's `--pretty` output omits.
 fn surroundings(spec: &ContainerSpec, task: &TaskSpec) -> String {
     let mut privileges = spec.privileges.clone().unwrap_or_default();
     if let Some(seccomp) = &mut privileges.seccomp {
-        // It fills pages.
+        // The profile is too long to print.
         seccomp.profile = None;
     }
     let settings = [
@@ -314,7 +314,7 @@ fn surroundings(spec: &ContainerSpec, task: &TaskSpec) -> String {
     lines(" ", &settings)
 }
 
-/// What the container may do that others may not, and the other way round.
+/// Writes privileges, namespace modes, capabilities, sysctls, ulimits and devices.
 fn confinement(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     if spec.privileged == Some(true) {
         writeln!(text, " Privileged:\ttrue")?;
@@ -354,7 +354,7 @@ fn confinement(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
         for device in devices {
             let (source, target) = (&device.path_on_host, &device.path_in_container);
             match device.cgroup_permissions.as_str() {
-                // It has a name, and no path.
+                // A CDI device has a name instead of a path.
                 "" => writeln!(text, " {source}")?,
                 permissions => writeln!(text, " {source}:{target}:{permissions}")?,
             }

@@ -1,4 +1,4 @@
-//! The user in front of a program in a task's container, on whichever node.
+//! Connects the user's terminal to a process in a task's container, on any node.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use skep_engine::swarm::Swarm;
 use crate::context::{self, Node};
 use crate::terminal::{self, End, Options, Signals};
 
-/// How long the other end has to hear of the end. A node that was cut off does not.
+/// How long to wait for the remote end to learn that the session ended. A partitioned node never does.
 const FAREWELL: Duration = Duration::from_secs(2);
 
-/// Opens a session, and attends it to its end.
+/// Opens a session and relays the terminal until it ends.
 ///
 /// # Errors
 /// It cannot be opened, or breaks.
@@ -21,11 +21,11 @@ pub(super) fn attended(
     options: Options,
     open: impl AsyncFnOnce(&Swarm) -> Result<TaskSession>,
 ) -> Result<End> {
-    // Before the async runtime's threads are there, which would get them.
+    // Block signals before the async runtime starts its threads, which would otherwise receive them.
     let signals = Signals::hold()?;
     context::block_on(async {
         let opening = async { open(&node.engine().swarm().await?).await };
-        // Cancel safe: what was not opened yet is given up.
+        // Cancel safe: a session that is still opening is abandoned.
         let opened = tokio::select! {
             opened = opening => opened?,
             signal = signals.ending() => return Ok(End::Signalled(signal)),
@@ -44,7 +44,7 @@ pub(super) fn attended(
             is_over.await.ok();
             tokio::time::sleep(FAREWELL).await;
         };
-        // Cancel safe: what is given up is the tunnel.
+        // Cancel safe: only the tunnel is dropped.
         let carrying = async {
             tokio::select! {
                 () = carrying => {}
@@ -52,6 +52,6 @@ pub(super) fn attended(
             }
         };
         let (end, ()) = tokio::join!(attending, carrying);
-        end.context("the terminal was lost")?
+        end.context("the terminal relay failed")?
     })
 }

@@ -1,4 +1,5 @@
-//! From the flags of `service create` and `service update` to docker's request. Pure but for the files of `--env-file`.
+//! Converts the flags of `service create` and `service update` to Docker's service spec. Pure, except for reading
+//! `--env-file`.
 
 use anyhow::{Result, anyhow, bail};
 use skep_common::names::capabilities;
@@ -20,7 +21,7 @@ fn said<T>(result: Result<T, String>) -> Result<T> {
     result.map_err(|error| anyhow!(error))
 }
 
-/// The whole request; networks by the names given.
+/// Builds the whole spec. Networks keep the names that the user gave.
 pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
     let (image, words) = args.words.split_first().ok_or_else(|| anyhow!("no image given"))?;
     let common_flags = &args.common;
@@ -107,7 +108,7 @@ pub(crate) fn log_driver(name: Option<&String>, options: &[String]) -> Option<Dr
     is_said.then(|| Driver { name: name.cloned(), options: Some(env::pairs(options)) })
 }
 
-/// What `create` and `update` set alike; what no flag names is left out.
+/// Applies the flags shared by `create` and `update`. Fields without a flag stay unset.
 pub(crate) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<()> {
     let task = &mut spec.task_template;
     container(task.container_spec.get_or_insert_default(), flags)?;
@@ -168,7 +169,7 @@ pub(crate) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<()> {
     Ok(())
 }
 
-/// What some flag is about.
+/// `None` if no flag set any of the value's fields.
 fn given<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }
@@ -183,7 +184,7 @@ fn container(container: &mut ContainerSpec, flags: &Common) -> Result<()> {
     container.read_only = flags.read_only;
     container.init = flags.init;
     if flags.credential_spec.is_some() {
-        bail!("credential specs are for Windows, and skep runs containers of Linux only");
+        bail!("credential specs are for Windows, and skep runs only Linux containers");
     }
     container.isolation.clone_from(&flags.isolation);
     container.privileged = flags.privileged;

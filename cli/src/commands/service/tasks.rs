@@ -44,7 +44,7 @@ pub(crate) fn run(node: &Node, args: &Tasks) -> Result<i32> {
     if code != 0 && tasks.is_empty() {
         return Ok(code);
     }
-    // Scripts make the name of a task's container of its whole id.
+    // Scripts build a task's container name from its full ID.
     let no_trunc = args.shown.no_trunc || args.shown.list.quiet;
     print(tasks, &TaskListFlags { no_trunc, ..args.shown.clone() })?;
     Ok(code)
@@ -59,7 +59,7 @@ pub(crate) fn print(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result
             listed.node = listed.task.node_id.clone().unwrap_or_default();
         }
     }
-    // Times of the same form and zone are in order as texts, too.
+    // Timestamps with the same format and zone sort correctly as strings.
     tasks.sort_by(|a, b| {
         natural_order(&a.service, &b.service)
             .then_with(|| (slot(&a.task), place(&a.task)).cmp(&(slot(&b.task), place(&b.task))))
@@ -130,13 +130,13 @@ fn row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value
     })
 }
 
-/// What is said of a task that waits because those before it failed one after the other.
+/// The message for a task whose start is delayed by restart backoff.
 fn crash_loop(status: &TaskStatus, now: Timestamp) -> Option<String> {
     let left = docker::moment(status.next_start.as_deref()?)?.duration_since(now).as_secs();
     (left > 0).then(|| format!("crash loop: next start in {}", duration::display(left.saturating_mul(SECOND_NS))))
 }
 
-/// With a capital at its beginning, as tables have the words of the JSON.
+/// Capitalizes the first letter, as tables show JSON values.
 pub(crate) fn capital(word: &str) -> String {
     let mut characters = word.chars();
     characters.next().map(|first| first.to_uppercase().chain(characters).collect()).unwrap_or_default()

@@ -21,7 +21,7 @@ pub(crate) fn run(node: &Node, args: &Update) -> Result<i32> {
         let pinning = Pinning { with_previous_auth, ..pinning(&args.common) };
         let edit = edit::of_flags(args)?;
         if !args.dry_run && args.format != plan::PRETTY {
-            bail!("--format says how --dry-run answers: add that");
+            bail!("--format requires --dry-run");
         }
         if args.dry_run {
             let plan = match args.roll_back {

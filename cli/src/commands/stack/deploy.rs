@@ -15,19 +15,19 @@ use crate::context::{self, Node};
 use crate::failure;
 use crate::format::output;
 
-/// What the flags say.
+/// Converts the flags to deploy options.
 pub(super) fn how(flags: &DeployFlags, with_registry_auth: bool) -> Result<DeployStack> {
     Ok(DeployStack { resolve: ResolveImage::read(&flags.resolve_image)?, prune: flags.prune, with_registry_auth })
 }
 
-/// Where it is said what is to be deployed.
+/// What to deploy: Compose files or a saved plan.
 enum Source {
     Files(Box<Project>),
-    /// With the index of what was shown.
+    /// A saved plan and its check index.
     Plan(Box<Prepared>, String),
 }
 
-/// Says what is done as it is done; a reader who has gone away does not end it.
+/// Prints a progress line; a closed pipe does not stop the operation.
 fn tell(told: Told) {
     output::line(told).ok();
 }
@@ -36,7 +36,7 @@ fn tell(told: Told) {
 pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
     stacks::check_name(&args.stack)?;
     if !args.plan && args.format != plan::PRETTY {
-        bail!("--format says how --plan answers: add that");
+        bail!("--format requires --plan");
     }
     let how = how(&args.deploy, args.with_registry_auth)?;
     let source = match &args.apply {
@@ -55,8 +55,8 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
         let plan = swarm.plan_stack(&prepared).await?;
         if let Some(index) = index.filter(|index| *index != plan.index) {
             bail!(
-                "the plan with the index {index} no longer holds: the stack, its files, its images or what --prune removes have \
-                 changed since, and the index is {} now: look at `skep stack plan` again",
+                "the plan with the index {index} no longer holds: the stack, its files, its images or what --prune \
+                 removes have changed, and the index is {} now. Run `skep stack plan` again",
                 plan.index
             );
         }
@@ -77,12 +77,15 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
     })
 }
 
-/// What a file of `stack plan --out` says.
+/// Loads a plan saved by `stack plan --out`.
 fn planned(file: &Path, args: &Deploy) -> Result<Source> {
     let DeployFlags { files, prune, resolve_image } = &args.deploy;
     let is_described = !files.compose_file.is_empty() || !files.env_file.is_empty() || !files.profile.is_empty();
     if is_described || *prune || resolve_image != "always" || args.check_index.is_some() {
-        bail!("--apply does what the plan says: what is to be deployed, and how, is for `skep stack plan --out`");
+        bail!(
+            "--apply deploys the plan as saved: pass Compose files and deploy options to `skep stack plan --out` \
+               instead"
+        );
     }
     let read = || -> Result<_> { Ok(Prepared::read(&std::fs::read_to_string(file)?)?) };
     let (prepared, index) = read().with_context(|| format!("cannot apply {}", file.display()))?;

@@ -1,4 +1,4 @@
-//! `skep stack …`.
+//! `skep stack …`: deploys and manages stacks of swarm services from Compose files.
 
 mod deploy;
 mod list;
@@ -12,7 +12,7 @@ use crate::commands::compose::project::{self, Wanted};
 use crate::context::Node;
 use crate::format::output;
 
-/// Runs one of them.
+/// Runs a `stack` subcommand.
 pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Config(args) => config(&args),

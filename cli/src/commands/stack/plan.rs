@@ -1,4 +1,4 @@
-//! `stack plan`: what would be done, for people and for programs; so also for a single service.
+//! `stack plan`: prints what a deployment would change, as text or JSON. Also used by `service update --dry-run`.
 
 use std::fmt::Write;
 use std::io::IsTerminal;
@@ -15,10 +15,10 @@ use crate::commands::compose::project::warn;
 use crate::context::{self, Node};
 use crate::format::{archive, output};
 
-/// The format for people.
+/// The human-readable format.
 pub(crate) const PRETTY: &str = "pretty";
 
-/// Nobody but its owner reads what secrets hold.
+/// Owner-only, because a saved plan contains secret values.
 const MODE: u32 = 0o600;
 
 /// `stack plan`
@@ -35,7 +35,7 @@ pub(super) fn run(node: &Node, args: &Flags) -> Result<i32> {
     })?;
     if let Some(file) = &out {
         replace(file, prepared.written(&plan)?.as_bytes(), MODE, Durability::Whole)?;
-        eprintln!("{} holds the plan, and what its secrets do: nobody but its owner can read it.", file.display());
+        eprintln!("Saved the plan to {}. It contains secret values, so only its owner can read it.", file.display());
     }
     show(&plan, &args.format)
 }
@@ -51,7 +51,7 @@ pub(crate) fn show(plan: &Plan, format: &str) -> Result<i32> {
     output::print(&shown(plan, is_coloured)).map(|()| code)
 }
 
-/// How an action looks: its sign, its colour, and its word.
+/// The symbol, colour and description of an action.
 fn look(action: Action) -> (char, u8, &'static str) {
     match action {
         Action::Create => ('+', 32, "is created"),
@@ -71,7 +71,7 @@ fn shown(plan: &Plan, is_coloured: bool) -> String {
     for step in &plan.steps {
         let (sign, colour, words) = look(step.action);
         let line = format!("{sign} {} {}", step.kind.word(), step.name);
-        // Nothing can keep a text from being written to.
+        // Writing to a string cannot fail.
         writeln!(text, "{} {words}", paint(colour, &line)).ok();
         if let Some(refused) = &step.refused {
             writeln!(text, "    {}", paint(31, &format!("will be refused: {refused}"))).ok();
@@ -95,7 +95,7 @@ fn shown(plan: &Plan, is_coloured: bool) -> String {
     text
 }
 
-/// How the tasks are replaced.
+/// Describes the parallelism and order of task replacement.
 fn manner(parallelism: Option<u64>, order: Option<&str>) -> String {
     let count = match parallelism {
         None => return String::new(),
@@ -109,7 +109,7 @@ fn manner(parallelism: Option<u64>, order: Option<&str>) -> String {
     }
 }
 
-/// What goes and what comes, a line for each value.
+/// The diff of a change: one line for each removed or added value.
 fn differences(change: &Change) -> Vec<String> {
     let items = |value: &Value| match value {
         Value::Null => Vec::new(),

@@ -1,4 +1,4 @@
-//! `swarm ca`: shows the root certificate, or has another one take its place.
+//! `swarm ca`: shows or rotates the swarm's root CA certificate.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ pub(super) fn ca(node: &Node, args: &Ca) -> Result<i32> {
     })
 }
 
-/// Docker's rules.
+/// Validates the flags by Docker's rules.
 fn check(args: &Ca) -> Result<()> {
     let given = [
         ("ca-cert", args.ca_cert.is_some()),
@@ -58,7 +58,7 @@ fn check(args: &Ca) -> Result<()> {
     }
 }
 
-/// What the flags change; nothing where there are none.
+/// The external CAs to set; `None` if no flag was given.
 fn given(authorities: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
     (!authorities.is_empty()).then(|| authorities.to_vec())
 }
@@ -67,19 +67,19 @@ fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Shows how far the swarm is until it is there; false if the user does not wait for it.
+/// Shows the rotation's progress until it completes. Returns false if the user interrupts.
 async fn wait(swarm: &Swarm, quiet: bool) -> Result<bool> {
     let mut rotation = swarm.follow_root_rotation();
     let mut screen = Screen::new(quiet);
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         tokio::select! {
-            // Cancel-safe: what was told is either taken or still in the stream.
+            // Cancel-safe: an update is either taken or still in the stream.
             told = rotation.next() => match told {
                 Some(told) => show(&mut screen, &told?),
                 None => return Ok(true),
             },
-            // Polled again where it was.
+            // Cancel-safe: the future is pinned and resumes.
             _ = &mut interrupt => {
                 output::line(
                     "Operation continuing in background.\n\

@@ -12,7 +12,7 @@ use crate::terminal;
 
 pub(super) fn unlock(node: &Node) -> Result<i32> {
     let program = agent_program(node)?;
-    // Nobody is asked for a key that nothing needs.
+    // Do not prompt for a key unless the swarm is locked.
     context::block_on(async { Ok(node.engine().require_locked_swarm(&program).await?) })?;
     let key = read_key()?;
     context::block_on(async { Ok(node.engine().unlock_swarm(&key, &program).await?) })?;
@@ -45,7 +45,7 @@ pub(super) fn unlock_key(node: &Node, args: &UnlockKey) -> Result<i32> {
     Ok(0)
 }
 
-/// Docker's words for whoever has a new key.
+/// Docker's instructions for a new unlock key.
 pub(super) fn how_to_unlock(key: &str) -> String {
     format!(
         "To unlock a swarm manager after it restarts, run the `skep swarm unlock`\ncommand and provide the following \

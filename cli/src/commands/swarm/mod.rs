@@ -1,4 +1,4 @@
-//! `skep swarm …`.
+//! `skep swarm …`: creates, joins, leaves and configures a swarm.
 
 mod ca;
 mod lock;
@@ -20,7 +20,7 @@ use crate::commands::service::spec;
 use crate::context::{self, Node};
 use crate::format::output;
 
-/// Runs one of them.
+/// Runs a `swarm` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Ca(args) => ca::ca(node, &args),
@@ -37,7 +37,7 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     }
 }
 
-/// How an agent is started where none runs.
+/// How to start an agent if none is running.
 pub(super) fn agent_program(node: &Node) -> Result<AgentProgram> {
     Ok(AgentProgram { path: context::own_program()?, log_level: node.log_level.clone() })
 }
@@ -84,7 +84,8 @@ fn init(node: &Node, args: &Init) -> Result<i32> {
     say_founded(&founded)
 }
 
-/// They are not refused: who has lost the quorum may well repeat the command that founded the swarm.
+/// Warns of flags that `--force-new-cluster` ignores. They are not errors: after losing quorum, users may repeat the
+/// original `swarm init` command.
 fn warn_of_unheeded(args: &Init) {
     let flags = [
         ("--availability", args.availability.is_some()),
@@ -96,7 +97,7 @@ fn warn_of_unheeded(args: &Init) {
     }
 }
 
-/// What the flags change; nothing where there are none.
+/// The external CAs to set; `None` if no flag was given.
 fn external_cas(flags: &Settings) -> Option<Vec<ExternalCa>> {
     (!flags.external_ca.is_empty()).then(|| flags.external_ca.iter().flatten().cloned().collect())
 }

@@ -1,4 +1,4 @@
-//! `swarm recover`: the way back from a lost majority, step by step.
+//! `swarm recover`: guided recovery from a loss of quorum.
 
 use std::io::IsTerminal;
 
@@ -31,7 +31,8 @@ pub(super) fn recover(node: &Node, args: Recover) -> Result<i32> {
     if !args.force {
         if !std::io::stdin().is_terminal() {
             bail!(
-                "nobody can be asked whether to go on without the other managers: use --force, or --dry-run to look only"
+                "cannot prompt for confirmation without a terminal: use --force to recover, or --dry-run to see the \
+                 plan"
             );
         }
         if !confirmed(&warning)? {
@@ -53,7 +54,7 @@ pub(super) fn recover(node: &Node, args: Recover) -> Result<i32> {
     Ok(0)
 }
 
-/// The managers, as they answered.
+/// The table of managers and their reachability.
 fn found(quorum: &Quorum, now: Timestamp) -> String {
     let row = |manager: &Manager| {
         let own = if *manager == quorum.own { " *" } else { "" };
@@ -77,16 +78,15 @@ fn newest(entry: &Entry, now: Timestamp) -> String {
     format!("{}{}", entry.index, age.unwrap_or_default())
 }
 
-/// What will be done, in docker's way of warning.
+/// The warning shown before recovery, in Docker's style.
 fn warning(quorum: &Quorum) -> String {
     let own = &quorum.own.name;
     let mut text = format!(
-        "WARNING! This will make {own} the only manager of the swarm, with the state that it has:\n  \
-         - services, networks, secrets and join tokens stay, and running containers are not touched\n  \
-         - changes that only other managers know are lost\n  \
-         - the other managers are managers no more: each has to leave and to join again, or those that return would go on \
-         as a swarm of their own\n\
-         If the other managers work, and only {own} does not reach them, repair the network instead."
+        "WARNING! This will make {own} the only manager of the swarm, with its current state:\n  - services, \
+         networks, secrets and join tokens are kept, and running containers are not touched\n  - changes known only \
+         to other managers are lost\n  - the other managers lose their role: each must leave and rejoin, or those \
+         that return would form a separate swarm\nIf the other managers are healthy and only {own} cannot reach \
+         them, repair the network instead."
     );
     if let Some(newer) = quorum.newer() {
         let index = newer.newest.as_ref().map_or(0, |entry| entry.index);
@@ -98,7 +98,7 @@ fn warning(quorum: &Quorum) -> String {
     text
 }
 
-/// How the swarm gets other managers again.
+/// Instructions for adding managers again.
 fn what_next(quorum: &Quorum, join: &str) -> String {
     let ids = |answers: bool| {
         let others = quorum.others.iter().filter(|manager| manager.silence.is_none() == answers);
@@ -108,14 +108,14 @@ fn what_next(quorum: &Quorum, join: &str) -> String {
     let (left, lost) = (ids(true), ids(false));
     if !lost.is_empty() {
         text.push_str(&format!(
-            "A manager that was lost has to leave the swarm before, if its node returns:\n\n    skep swarm leave --force\n\n\
-             To remove what is left of it here, run the following command:\n\n    skep node rm {lost}\n\n"
+            "If a lost manager returns, it must first leave the swarm:\n\n    skep swarm leave --force\n\nTo remove \
+             its old entry here, run the following command:\n\n    skep node rm {lost}\n\n"
         ));
     }
     if !left.is_empty() {
         text.push_str(&format!(
-            "Managers that answered become workers. To make managers of them again, run the following command:\n\n    \
-             skep node promote {left}\n\n"
+            "Reachable managers become workers. To promote them again, run the following command:\n\n    skep node \
+             promote {left}\n\n"
         ));
     }
     text

@@ -1,4 +1,4 @@
-//! `skep swarm snapshot …`.
+//! `skep swarm snapshot …`: backs up, inspects and restores the swarm's state.
 
 use anyhow::Result;
 use skep_engine::swarm::snapshot::{self, Restore};
@@ -8,7 +8,7 @@ use crate::args::swarm::{Snapshot, SnapshotInspect, SnapshotRestore, SnapshotSav
 use crate::context::{self, Node};
 use crate::format::output;
 
-/// Runs one of them.
+/// Runs a `swarm snapshot` subcommand.
 pub(super) fn dispatch(node: &Node, command: Snapshot) -> Result<i32> {
     match command {
         Snapshot::Inspect(args) => inspect(&args),
@@ -42,7 +42,8 @@ fn save(node: &Node, args: SnapshotSave) -> Result<i32> {
     let key = args.key.unwrap_or_else(|| snapshot::key_path(&args.file));
     context::block_on(async { Ok(node.engine().swarm().await?.save_snapshot(&args.file, &key).await?) })?;
     eprintln!(
-        "The state is sealed, and holds the swarm's keys: whoever has {} and {} has the swarm.",
+        "The snapshot is encrypted and contains the swarm's keys: anyone with both {} and {} has full control of the \
+         swarm.",
         args.file.display(),
         key.display()
     );

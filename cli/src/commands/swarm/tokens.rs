@@ -27,7 +27,7 @@ fn show(node: &Node, args: &JoinToken) -> Result<i32> {
     let limits = TokenLimits { expires_ns: args.expires, uses: args.uses };
     let is_limited = limits != TokenLimits::default();
     if is_limited && args.rotate {
-        bail!("conflicting options: --rotate is for the token without limits");
+        bail!("conflicting options: --rotate cannot be combined with --expires or --uses");
     }
     let HowToJoin { token, address } = context::block_on(async {
         let swarm = node.engine().swarm().await?;

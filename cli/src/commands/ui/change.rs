@@ -1,4 +1,4 @@
-//! What may be changed from here, where that was asked for: the question before it, and how it is done.
+//! The changes that the terminal UI offers with `--allow-changes`: their keys, confirmation text and execution.
 
 use anyhow::Result;
 use skep_engine::containers::RemoveContainer;
@@ -14,10 +14,10 @@ use super::feed::aside;
 use super::view::{Object, View};
 use crate::context::{self, Node};
 
-/// What is done to something.
+/// An operation on an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Deed {
-    /// To so many tasks.
+    /// Scale to this many replicas.
     Scale(u64),
     Restart,
     RollBack,
@@ -27,14 +27,14 @@ pub(super) enum Deed {
     Activate,
 }
 
-/// Something that is to be done.
+/// An operation and its target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Change {
     pub deed: Deed,
     pub object: Object,
 }
 
-/// What the keys do to things of a list.
+/// The key bindings for operations in a view.
 pub(super) fn keys(view: View) -> &'static [(char, Deed)] {
     match view {
         View::Services => &[('c', Deed::Scale(0)), ('r', Deed::Restart), ('b', Deed::RollBack), ('x', Deed::Remove)],
@@ -60,7 +60,7 @@ impl Deed {
 }
 
 impl Change {
-    /// What is asked before, and said after it.
+    /// Describes the change, for the confirmation prompt and the result message.
     pub(super) fn words(&self) -> String {
         let (word, kind, name) = (self.deed.word(), self.object.view.kind(), &self.object.name);
         match self.deed {
@@ -69,10 +69,10 @@ impl Change {
         }
     }
 
-    /// Does it.
+    /// Applies the change.
     ///
     /// # Errors
-    /// What the managers or this machine say to it.
+    /// The managers or the local engine reject it.
     pub(super) async fn make(&self, node: &Node) -> Result<()> {
         match self.object.view {
             View::Containers | View::Images | View::Volumes => self.here(node).await,

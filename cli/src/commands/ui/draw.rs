@@ -1,4 +1,4 @@
-//! The picture of what is on the screen, for any size of it.
+//! Renders the terminal UI's model, at any window size.
 
 use ratatui::Frame;
 use ratatui::buffer::Buffer;
@@ -10,24 +10,24 @@ use super::model::{AROUND_LIST, Asked, Model, Page};
 use super::view::{Row, Text, Tone, Topic, View};
 use crate::format::human::ellipsis;
 
-/// Between two columns.
+/// Spaces between columns.
 const GAP: usize = 2;
 
 /// Keys that mean the same everywhere.
 const KEYS: [(&str, &str); 10] = [
-    ("↑ ↓ j k", "choose a row; PgUp, PgDn, Home and End go further"),
+    ("↑ ↓ j k", "select a row; PgUp, PgDn, Home and End jump further"),
     ("Tab ← → 1 2 3", "another list"),
-    ("Enter", "what belongs to it: tasks of a service, services of a stack"),
+    ("Enter", "open: tasks of a service, services of a stack"),
     ("Esc", "back; clears a filter first"),
-    ("/", "show only what has these letters in it"),
+    ("/", "filter by text"),
     ("l", "logs, live; ← → for long lines"),
-    ("s", "a shell in the container (with --allow-changes)"),
-    ("i", "everything about it"),
-    ("Ctrl-Z", "back to the shell for a while"),
+    ("s", "open a shell in the container (with --allow-changes)"),
+    ("i", "inspect"),
+    ("Ctrl-Z", "suspend"),
     ("q", "quit"),
 ];
 
-/// Draws it.
+/// Renders one frame.
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model) {
     let mut sheet = Sheet { area: frame.area(), buffer: frame.buffer_mut() };
     match (&model.asked, &model.text) {
@@ -38,7 +38,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model) {
     last_line(&mut sheet, model);
 }
 
-/// Where lines are put: what does not fit is left out.
+/// A drawing surface that clips what does not fit.
 struct Sheet<'a> {
     area: Rect,
     buffer: &'a mut Buffer,
@@ -53,7 +53,7 @@ impl Sheet<'_> {
         usize::from(self.area.width)
     }
 
-    /// Puts a text there, and returns where it ends.
+    /// Draws text at a position, and returns the column where it ends.
     fn put(&mut self, x: usize, y: usize, text: &str, width: usize, style: Style) -> usize {
         let (Ok(column), Ok(line)) = (u16::try_from(x), u16::try_from(y)) else { return x };
         if column >= self.area.width || line >= self.area.height {
@@ -119,7 +119,7 @@ fn table(sheet: &mut Sheet<'_>, view: View, rows: &[&Row], chosen: usize) {
     let widths = widths(view.headers(), rows, sheet.width());
     let headers = in_columns(view.headers().iter().copied(), &widths);
     sheet.line(2, &headers, Style::new().add_modifier(Modifier::UNDERLINED));
-    // The chosen one is in the middle, but at the ends of the list.
+    // Keep the selected row centred, except near the ends of the list.
     let first = chosen.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
     for (index, row) in rows.iter().enumerate().skip(first).take(height) {
         let style = if index == chosen { tone(row.tone).patch(reversed()) } else { tone(row.tone) };
@@ -133,7 +133,8 @@ fn in_columns<'a>(cells: impl Iterator<Item = &'a str>, widths: &[usize]) -> Str
     cells.collect::<Vec<_>>().join(&" ".repeat(GAP))
 }
 
-/// As wide as what is in them; where that is too much, the widest give way, but for their headers.
+/// Column widths that fit the contents. If the total is too wide, the widest columns shrink, but not below their
+/// headers.
 fn widths(headers: &[&str], rows: &[&Row], most: usize) -> Vec<usize> {
     let mut widths: Vec<usize> = headers.iter().map(|header| header.chars().count()).collect();
     for row in rows {
@@ -195,10 +196,10 @@ fn last_line(sheet: &mut Sheet<'_>, model: &Model) {
     sheet.line(sheet.height().saturating_sub(1), &text, style);
 }
 
-/// What can be done here.
+/// The key hints for the current view.
 fn hints(model: &Model) -> String {
     if model.text.is_some() {
-        return "Esc back  / filter  ← → aside  G end  ? help".to_owned();
+        return "Esc back  / filter  ← → scroll  G end  ? help".to_owned();
     }
     let mut hints = vec!["? help", "q quit"];
     if model.page.view.runs() {

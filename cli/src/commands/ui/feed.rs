@@ -1,4 +1,5 @@
-//! What is read for the screen: what changes, and of what takes more only what is looked at.
+//! Fetches data for the terminal UI. State changes are always watched; costly data (usage, logs) is fetched only while
+//! it is on screen.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -32,20 +33,20 @@ use crate::context::Node;
 use crate::failure;
 use crate::format::output;
 
-/// Before what has broken off is asked for again.
+/// Delay before reopening a stream that has ended or failed.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Between two looks at what containers use.
+/// Interval between samples of container usage.
 const LOOK: Duration = Duration::from_secs(2);
-/// How long changes are gathered before a list is read again.
+/// How long events are debounced before a list is reloaded.
 const GATHER: Duration = Duration::from_millis(200);
-/// How much of the past there is to see.
+/// How far back events are shown.
 const PAST: SignedDuration = SignedDuration::from_hours(1);
-/// Lines of a log that were there before.
+/// How many existing log lines are shown.
 const TAIL: u16 = 500;
-/// Lines or events that are taken at once, if there are so many.
+/// Maximum batch of log lines or events.
 const AT_ONCE: usize = 256;
 
-/// Tells the screen, which waits for descriptors.
+/// Sends updates to the UI thread, and wakes it through the socket that it polls.
 pub(super) struct Teller {
     pub news: mpsc::Sender<News>,
     pub bell: UnixStream,
@@ -53,13 +54,13 @@ pub(super) struct Teller {
 
 impl Teller {
     async fn tell(&self, news: News) {
-        // Whoever has quit hears nothing, and a bell that is full has rung.
+        // Both errors are harmless: the UI has quit, or the socket is full and a wakeup is already pending.
         self.news.send(news).await.ok();
         (&self.bell).write_all(&[0]).ok();
     }
 }
 
-/// Reads as long as it is polled.
+/// Fetches data for as long as it is polled.
 pub(super) struct Feed {
     pub node: Node,
     pub place: Place,
@@ -68,7 +69,7 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    /// Reads what is wanted, without end.
+    /// Fetches what the UI subscribes to. Never returns.
     pub(super) async fn run(&self) {
         let told = Cell::new(Timestamp::now() - PAST);
         let things = async {
@@ -84,7 +85,7 @@ impl Feed {
         tokio::join!(things, usages, texts);
     }
 
-    /// Reads something again whenever it breaks off. Once is no news: another manager may lead.
+    /// Retries `read` whenever it ends. A single failure is not reported, as the leader may just have changed.
     async fn ever(&self, read: impl AsyncFn() -> Result<()>) {
         let mut has_failed = false;
         loop {
@@ -97,7 +98,7 @@ impl Feed {
         }
     }
 
-    /// Reads a part of what is wanted, until that is another.
+    /// Runs `read` for one part of the subscription, and restarts it when that part changes.
     async fn each<T: Clone + PartialEq>(&self, part: impl Fn(&Wanted) -> T, read: impl AsyncFn(T)) {
         let mut wanted = self.wanted.clone();
         loop {
@@ -106,7 +107,7 @@ impl Feed {
                 read(now.clone()).await;
                 std::future::pending::<()>().await;
             };
-            // Cancel safe: what is read is not wanted any more.
+            // Cancel safe: the data being read is no longer needed.
             tokio::select! {
                 () = reading => {}
                 other = wanted.wait_for(|wanted| part(wanted) != now) => if other.is_err() { return },
@@ -114,10 +115,10 @@ impl Feed {
         }
     }
 
-    /// Does what is asked for, until nobody can ask any more.
+    /// Applies the requested changes until the channel closes.
     ///
     /// # Errors
-    /// What has failed after the screen was left, which could not show it.
+    /// A change failed after the UI had closed, so the error could not be shown there.
     pub(super) async fn make(&self, mut changes: mpsc::Receiver<Change>) -> Result<()> {
         let mut unheard = Ok(());
         while let Some(change) = changes.recv().await {
@@ -152,7 +153,7 @@ impl Feed {
         Ok(())
     }
 
-    /// Tells what has happened, and returns to what kinds of things.
+    /// Forwards events to the UI, and returns their object types.
     async fn tell_events(
         &self,
         news: Vec<skep_engine::Result<events::News>>,
@@ -173,7 +174,7 @@ impl Feed {
         Ok(kinds)
     }
 
-    /// Reads the list that is shown, and again when something happens to what is in it.
+    /// Loads the current local list, and reloads it on events of its object type.
     async fn machine(&self, told: &Cell<Timestamp>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("scope", "local");
@@ -184,14 +185,14 @@ impl Feed {
         loop {
             self.list(view).await?;
             loop {
-                // Cancel safe: what has come stays in the stream.
+                // Cancel safe: pending events stay in the stream.
                 tokio::select! {
                     other = wanted.wait_for(|wanted| wanted.view != view) => {
                         view = other?.view;
                         break;
                     }
                     news = events.next() => {
-                        let kinds = self.tell_events(news.context("the journal of events has ended")?, told).await?;
+                        let kinds = self.tell_events(news.context("the event stream has ended")?, told).await?;
                         if kinds.iter().any(|kind| kind == view.kind()) {
                             tokio::time::sleep(GATHER).await;
                             break;
@@ -218,7 +219,7 @@ impl Feed {
         Ok(())
     }
 
-    /// What is not known is shown as such, and no failure.
+    /// Streams resource usage for a view. Errors are ignored: the values then show as unknown.
     async fn usages(&self, view: View) {
         loop {
             let measured = match view {
@@ -302,7 +303,7 @@ impl Feed {
         Ok(())
     }
 
-    /// Of a service, each line says which task has printed it.
+    /// Streams a task's or a service's logs. A service's lines are prefixed with the task name.
     async fn task_logs(&self, opened: u64, object: &Object) -> Result<()> {
         let swarm = self.node.engine().swarm().await?;
         let asked = ReadServiceLogs { follow: true, tail: Some(u64::from(TAIL)), ..ReadServiceLogs::default() };
@@ -325,7 +326,7 @@ impl Feed {
     }
 }
 
-/// What a task of a service is called; one that is gone goes by its id.
+/// The cached name of a service's task, or its short ID if the task is gone.
 async fn name(swarm: &Swarm, service: &Object, names: &mut BTreeMap<String, String>, task: &str) -> String {
     if let Some(name) = names.get(task) {
         return name.clone();
@@ -336,7 +337,7 @@ async fn name(swarm: &Swarm, service: &Object, names: &mut BTreeMap<String, Stri
     name
 }
 
-/// Does on another thread what blocks for a while.
+/// Runs blocking work on another thread.
 pub(super) async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    skep_engine::spawn_blocking(work).await.context("it did not come to its end")?
+    skep_engine::spawn_blocking(work).await.context("a background task did not complete")?
 }

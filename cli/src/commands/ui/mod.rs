@@ -1,4 +1,4 @@
-//! `ui`: the swarm, or this machine's containers, as they change, in the terminal.
+//! `ui`: a live terminal UI for the swarm or this host's containers.
 //!
 //! ```text
 //! engine ─ Feed ─News→ Model ─ draw → Screen      Feed: async, reads what Wanted says
@@ -7,7 +7,7 @@
 //!                       keys
 //! ```
 //!
-//! Nothing is read, made or drawn but for a key, or for something that has changed.
+//! Event-driven: nothing is fetched, computed or drawn except after a key press or a change.
 
 mod change;
 mod draw;
@@ -34,11 +34,11 @@ use crate::context::{self, Node};
 use crate::terminal::{self, Press, Screen, Signals};
 use crate::{docker_host, failure};
 
-/// News that wait for the screen.
+/// Capacity of the queue of updates for the UI thread.
 const NEWS_MAX: usize = 64;
-/// Changes that wait for one that takes its time.
+/// Capacity of the queue of changes waiting behind a slow one.
 const CHANGES_MAX: usize = 16;
-/// The better shell of those that an image may have.
+/// Starts bash if the image has it, otherwise sh.
 const SHELL: &str = "command -v bash >/dev/null 2>&1 && exec bash; exec sh";
 
 /// `ui`
@@ -46,10 +46,10 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
     if !stdin().is_terminal() || !stdout().is_terminal() {
         bail!("'skep ui' needs a terminal: without one, see 'skep service ps' and 'skep ps'");
     }
-    // Before the async runtime's threads are there, which would get them.
+    // Block signals before the async runtime starts its threads, which would otherwise receive them.
     let signals = Arc::new(Signals::hold_with_children()?);
     context::block_on(async {
-        // Cancel safe: it only looks.
+        // Cancel safe: it only reads.
         let (place, notice) = tokio::select! {
             found = place(node, args.local) => found?,
             signal = signals.ending() => return Ok(128 + signal),
@@ -67,14 +67,15 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
         let held = Arc::clone(&signals);
         let sitting = tokio::task::spawn_blocking(move || desk.sit(held));
         let left = || feed.teller.news.closed();
-        // Cancel safe: nobody looks any more.
+        // Cancel safe: the UI has closed.
         let reading = async {
             tokio::select! {
                 () = feed.run() => {}
                 () = left() => {}
             }
         };
-        // What was asked for comes to its end (a restart is a stop, too), unless a signal comes after the screen was left.
+        // Requested changes run to completion (an interrupted restart would leave a container stopped), unless a signal
+        // arrives after the UI has closed.
         let making = async {
             tokio::select! {
                 made = feed.make(orders) => made.map(|()| None),
@@ -82,12 +83,12 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
             }
         };
         let (sat, (), made) = tokio::join!(sitting, reading, making);
-        let code = sat.context("the terminal was lost")??;
+        let code = sat.context("the UI thread failed")??;
         Ok(made?.unwrap_or(code))
     })
 }
 
-/// What is to be shown, and why it is not the swarm where there is one.
+/// Whether to show the swarm or the host, and a notice if this node is in a swarm that it cannot show.
 async fn place(node: &Node, is_local: bool) -> Result<(Place, Option<String>)> {
     node.runtime()?;
     if is_local || !node.engine().is_in_swarm() {
@@ -96,35 +97,37 @@ async fn place(node: &Node, is_local: bool) -> Result<(Place, Option<String>)> {
     let info = async { node.engine().swarm().await?.info().await };
     Ok(match info.await {
         Ok(info) if info.control_available => (Place::Swarm, None),
-        Ok(_) => (Place::Machine, Some("this node is a worker: its managers show the swarm".to_owned())),
+        Ok(_) => {
+            (Place::Machine, Some("this node is a worker: run 'skep ui' on a manager to see the swarm".to_owned()))
+        }
         Err(error) => (Place::Machine, Some(failure::chain(&error.into()))),
     })
 }
 
-/// Where somebody sits: what he sees, and the ways to what is read and done for him.
+/// The UI thread's state: the model, and the channels for subscriptions, changes and updates.
 struct Desk {
     node: Node,
     model: Model,
     want: watch::Sender<Wanted>,
     order: mpsc::Sender<Change>,
     heard: mpsc::Receiver<News>,
-    /// Something was heard.
+    /// Readable when updates are pending.
     rung: UnixStream,
 }
 
 impl Desk {
-    /// Shows what there is until the user or a signal ends it; the exit code.
+    /// Runs the event loop until the user quits or a signal arrives. Returns the exit code.
     fn sit(mut self, signals: Arc<Signals>) -> Result<i32> {
         let is_coloured = std::env::var_os("NO_COLOR").is_none();
-        let mut screen = Screen::open(signals, is_coloured).context("set the terminal up failed")?;
+        let mut screen = Screen::open(signals, is_coloured).context("cannot set up the terminal")?;
         self.fit();
         let mut is_new = true;
         loop {
             if is_new && screen.is_free() {
-                screen.draw(|frame| draw::draw(frame, &self.model)).context("draw on the terminal failed")?;
+                screen.draw(|frame| draw::draw(frame, &self.model)).context("cannot draw on the terminal")?;
                 is_new = false;
             }
-            let presses = screen.wait(self.rung.as_fd()).context("read the terminal failed")?;
+            let presses = screen.wait(self.rung.as_fd()).context("cannot read from the terminal")?;
             is_new |= self.hear() || !presses.is_empty();
             for press in presses {
                 if let Some(code) = self.on(press, &mut screen) {
@@ -140,18 +143,18 @@ impl Desk {
         }
     }
 
-    /// Takes what was read; whether there was something.
+    /// Applies pending updates, and returns whether there were any.
     fn hear(&mut self) -> bool {
         let mut rings = [0; NEWS_MAX];
         while matches!((&self.rung).read(&mut rings), Ok(1..)) {}
-        // More can't have rung before; what comes meanwhile rings again.
+        // At most this many were queued before the wakeups were drained; later ones wake the loop again.
         let news: Vec<News> = std::iter::from_fn(|| self.heard.try_recv().ok()).take(NEWS_MAX).collect();
         let has_heard = !news.is_empty();
         self.model.take(news);
         has_heard
     }
 
-    /// The exit code, if that ends it.
+    /// Handles one input. Returns the exit code if it ends the UI.
     fn on(&mut self, press: Press, screen: &mut Screen) -> Option<i32> {
         let key = match press {
             Press::Key(key) => key,
@@ -177,7 +180,7 @@ impl Desk {
 
     fn ask_for(&mut self, change: Change) {
         if self.order.try_send(change).is_err() {
-            self.model.notice = Some((Tone::Bad, "too much is being done: try again".to_owned()));
+            self.model.notice = Some((Tone::Bad, "too many changes are pending: try again".to_owned()));
         }
     }
 
@@ -187,7 +190,7 @@ impl Desk {
         }
     }
 
-    /// A process of its own has the terminal and its signals meanwhile, as if it was called from a shell.
+    /// Opens a shell in a child process, which gets the terminal and its signals as if started from a shell.
     fn shell(&mut self, object: &Object, screen: &mut Screen) -> Result<()> {
         let mut command = Command::new(context::own_program()?);
         command.args(self.node.flags());
@@ -196,7 +199,7 @@ impl Desk {
             command.arg("service");
         }
         command.args(["exec", "-it", &object.id, "sh", "-c", SHELL]);
-        let lent = screen.lend(&mut command).context("start a shell failed")?;
+        let lent = screen.lend(&mut command).context("cannot start a shell")?;
         let said = lent.said.lines().rfind(|line| !line.trim().is_empty());
         if let Some(said) = said.filter(|_| !lent.status.success()) {
             self.model.notice = Some((Tone::Bad, view::plain(said.as_bytes())));

@@ -1,4 +1,4 @@
-//! What is on the screen, and what each key does to it. Pure: what has to be read or done is only said.
+//! The terminal UI's state and key handling. Pure: it only describes what to fetch or do.
 
 use skep_engine::docker::container::Summary;
 use skep_engine::docker::event::Message;
@@ -12,12 +12,12 @@ use super::snapshot::{Seen, Usages};
 use super::view::{Object, Place, Row, Text, Tone, Topic, View, matches};
 use crate::terminal::Key;
 
-/// Lines around a list: its tabs, its name, its headers, and the last one.
+/// Lines not available to a list's rows: tabs, title, headers and status line.
 pub(super) const AROUND_LIST: usize = 4;
-/// Characters by which a text moves to the side.
+/// Horizontal scroll step, in characters.
 const ASIDE: usize = 20;
 
-/// What was read.
+/// An update from the feed.
 #[derive(Debug)]
 pub(super) enum News {
     Swarm(Overview),
@@ -28,25 +28,25 @@ pub(super) enum News {
     Networks(Vec<Network>),
     Usages(Usages),
     Events(Vec<Message>),
-    /// More of the text that was opened as this one.
+    /// More lines for the text view with this sequence number.
     Lines(u64, Vec<String>),
-    /// Something was done.
+    /// A change succeeded.
     Done(String),
     Failed(String),
-    /// Why nothing is read for now.
+    /// Why data is currently unavailable.
     Missing(String),
 }
 
-/// What is to be read as long as it is on the screen.
+/// The data that the feed must fetch for the current screen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub view: View,
     pub text: Option<(Topic, Object)>,
-    /// Texts so far: one that is opened again is read anew.
+    /// The number of text views opened so far, so that reopening one reloads it.
     pub opened: u64,
 }
 
-/// What a key asks for beyond the screen.
+/// A side effect that a key requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     Quit,
@@ -58,22 +58,22 @@ pub(super) enum Action {
 #[derive(Debug)]
 pub(super) struct Page {
     pub view: View,
-    /// Only what belongs to it.
+    /// The parent object that the list is restricted to.
     pub within: Option<Object>,
     /// Only rows with this in them.
     pub filter: String,
-    /// Among the rows that are shown.
+    /// The index of the selected row among the visible ones.
     pub chosen: usize,
     rows: Vec<Row>,
 }
 
-/// What the next key is for, if not for the list or the text.
+/// The active prompt, which receives the next key instead of the list or text.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum Asked {
     #[default]
     Nothing,
     Filter,
-    /// How many tasks a service is to have, as far as it is typed.
+    /// The replica count for a service, as typed so far.
     Count(Object, String),
     Sure(Change),
     Help,
@@ -85,15 +85,15 @@ pub(super) struct Model {
     pub place: Place,
     pub allows_changes: bool,
     pub page: Page,
-    /// Those that Esc leads back to.
+    /// The parent pages that Esc returns to.
     above: Vec<Page>,
     pub text: Option<Text>,
-    /// Texts so far.
+    /// The number of text views opened so far.
     opened: u64,
     pub asked: Asked,
     /// What was done, or what went wrong.
     pub notice: Option<(Tone, String)>,
-    /// Why what is shown may not be so any more.
+    /// Why the data shown may be stale.
     pub missing: Option<String>,
     /// Lines of the window.
     height: usize,
@@ -105,7 +105,7 @@ impl Page {
         Self { view, within, filter: String::new(), chosen: 0, rows: Vec::new() }
     }
 
-    /// The rows that may be shown.
+    /// The rows that match the filter.
     pub(super) fn shown(&self) -> Vec<&Row> {
         let has_it = |row: &&Row| row.cells.iter().any(|cell| matches(cell, &self.filter));
         self.rows.iter().filter(has_it).collect()
@@ -116,7 +116,7 @@ impl Page {
         Some(Object { view: self.view, id: row.id.clone(), name: row.name.clone() })
     }
 
-    /// Does something to the rows, and stays with the one that was chosen.
+    /// Applies `change`, keeping the same row selected.
     fn keeping(&mut self, change: impl FnOnce(&mut Self)) {
         let chosen = self.object().map(|object| object.id);
         change(self);
@@ -144,23 +144,23 @@ impl Model {
         }
     }
 
-    /// The window has so many lines.
+    /// Sets the window height.
     pub(super) fn resize(&mut self, height: usize) {
         self.height = height;
     }
 
-    /// What is to be read.
+    /// The data that the current screen needs.
     pub(super) fn wanted(&self) -> Wanted {
         let text = self.text.as_ref().map(|text| (text.topic, text.object.clone()));
         Wanted { view: self.page.view, text, opened: self.opened }
     }
 
-    /// What is said of the object whose things are shown.
+    /// The status of the current list's parent object.
     pub(super) fn remark(&self) -> String {
         self.seen.remark(self.page.within.as_ref())
     }
 
-    /// Takes what was read. The rows are made once for all of it: there may be thousands.
+    /// Applies updates. Rows are rebuilt once per batch, as there may be thousands.
     pub(super) fn take(&mut self, news: impl IntoIterator<Item = News>) {
         let mut is_other = false;
         for news in news {
@@ -171,7 +171,7 @@ impl Model {
         }
     }
 
-    /// Whether the rows may be others now.
+    /// Applies one update, and returns whether the rows may have changed.
     fn learn(&mut self, news: News) -> bool {
         match news {
             News::Swarm(overview) => self.seen.take(overview),
@@ -204,13 +204,13 @@ impl Model {
         true
     }
 
-    /// Makes the rows of what is known now.
+    /// Rebuilds the rows from the current state.
     fn look(&mut self) {
         let rows = self.seen.rows(self.page.view, self.page.within.as_ref());
         self.page.keeping(|page| page.rows = rows);
     }
 
-    /// Does what a key says.
+    /// Handles a key press.
     pub(super) fn press(&mut self, key: Key) -> Option<Action> {
         if key == Key::Ctrl('c') {
             return Some(Action::Quit);
@@ -262,7 +262,7 @@ impl Model {
         None
     }
 
-    /// Shows the list that is so many further.
+    /// Moves `by` tabs forward, wrapping around.
     fn turn(&mut self, by: usize) {
         let views = self.place.views();
         let top = self.above.first().map_or(self.page.view, |page| page.view);
@@ -295,7 +295,7 @@ impl Model {
     fn open(&mut self, topic: Topic) {
         let can_be = match topic {
             Topic::Logs => self.page.view.runs(),
-            // Of these there is no more to be told.
+            // These have nothing to inspect.
             Topic::Inspect => !matches!(self.page.view, View::Stacks | View::Events),
         };
         self.text = self.page.object().filter(|_| can_be).map(|object| Text::new(topic, object));
@@ -377,7 +377,7 @@ impl Model {
     }
 }
 
-/// Where a key leads from one of `count` lines, on a screen that shows `height` of them.
+/// The line that a navigation key moves to, among `count` lines of which `height` are visible.
 fn led(key: Key, from: usize, height: usize, count: usize) -> Option<usize> {
     let to = match key {
         Key::Up | Key::Char('k') => from.saturating_sub(1),

@@ -1,4 +1,4 @@
-//! What is known of the swarm or of this machine, and the rows that it makes.
+//! The terminal UI's snapshot of the swarm or this host, and the table rows built from it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,23 +16,23 @@ use crate::commands::container::list as containers;
 use crate::commands::image::list as images;
 use crate::format::human::zone;
 
-/// Events that are kept to be looked at.
+/// How many events are retained.
 const EVENTS_MAX: usize = 1000;
-/// What docker shows while it does not know.
+/// Docker's placeholder for an unknown value.
 const UNKNOWN: &str = "--";
 
-/// What a container uses, or the tasks of a service or on a node.
+/// Formatted resource usage of a container, a service or a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     cpu: String,
-    /// Used, and what there is.
+    /// Usage and limit.
     memory: String,
 }
 
 /// By id.
 pub(super) type Usages = BTreeMap<String, Usage>;
 
-/// All that is known.
+/// The latest known state.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     nodes: BTreeMap<String, NodeLine>,
@@ -44,11 +44,11 @@ pub(super) struct Seen {
     volumes: Vec<Volume>,
     usages: Usages,
     events: VecDeque<Row>,
-    /// Events so far.
+    /// The number of events received so far.
     told: u64,
 }
 
-/// Tasks of a service or a stack.
+/// Task counts of a service or a stack.
 #[derive(Debug, Clone, Copy, Default)]
 struct Count {
     running: u64,
@@ -65,7 +65,7 @@ impl Usage {
 }
 
 impl Seen {
-    /// What changes of the swarm, or all of it.
+    /// Applies a full or incremental overview of the swarm.
     pub(super) fn take(&mut self, told: Overview) {
         let Overview { changes, nodes, services, tasks, networks, gone } = told;
         if !changes {
@@ -98,7 +98,7 @@ impl Seen {
         self.volumes = volumes;
     }
 
-    /// This machine's.
+    /// Sets this host's networks.
     pub(super) fn take_networks(&mut self, networks: Vec<Network>) {
         let line = |network: Network| {
             let Network { id, name, driver, ipam, .. } = network;
@@ -120,7 +120,7 @@ impl Seen {
         self.events.truncate(EVENTS_MAX);
     }
 
-    /// What a list shows; what belongs to an object, if one is named.
+    /// The rows of a view, restricted to the children of `within` if given.
     pub(super) fn rows(&self, view: View, within: Option<&Object>) -> Vec<Row> {
         match view {
             View::Services => self.service_rows(within),
@@ -135,7 +135,7 @@ impl Seen {
         }
     }
 
-    /// How a service that was gone into is getting on: an update, a rollback, or why it cannot have what it needs.
+    /// The status of the opened service: its update or rollback, or its allocation error.
     pub(super) fn remark(&self, within: Option<&Object>) -> String {
         let service = within.filter(|object| object.view == View::Services).and_then(|one| self.services.get(&one.id));
         let Some(service) = service else { return String::new() };
@@ -191,7 +191,7 @@ impl Seen {
         };
         let state = if service.trouble.is_empty() { service.update } else { &service.trouble };
         let (cpu, memory) = self.usage(&service.id);
-        // All of it is the nodes'.
+        // Drop the limit, which is only the nodes' total memory.
         let memory = format!("{:>8}", memory.split(" /").next().unwrap_or_default());
         let ports = service.ports.iter().map(|port| format!("{}->{}/{}", port.published, port.target, port.protocol));
         let ports = ports.collect::<Vec<_>>().join(", ");
@@ -203,7 +203,7 @@ impl Seen {
         self.nodes.get(id).map_or(id, |node| &node.name)
     }
 
-    /// As docker calls it: by its slot, or by its node.
+    /// The task's name as in Docker: with its slot, or with its node.
     fn task_name(&self, task: &TaskLine) -> String {
         let service = self.services.get(&task.service).map_or(task.service.as_str(), |service| &service.name);
         match task.slot {
@@ -223,7 +223,7 @@ impl Seen {
             |task: &TaskLine| if task.slot == 0 { self.node_name(&task.node).to_owned() } else { String::new() };
         let mut tasks: Vec<&TaskLine> = self.tasks.values().filter(is_meant).collect();
         tasks.sort_by_cached_key(|&task| {
-            // Below one another: what is to run, and before it what was there.
+            // Within a slot: the current task first, then earlier ones.
             let was = task.desired != "running";
             (name(&task.service), task.service.as_str(), task.slot, place(task), was, -task.since, task.id.as_str())
         });
@@ -306,7 +306,7 @@ impl Seen {
     fn container(&self, container: &Summary) -> Row {
         let shown = containers::row(container, Timestamp::UNIX_EPOCH, false);
         let text = |field: &str| shown.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
-        // The code and the health, without an age that would not stay true.
+        // The exit code or health, without the age, which would go stale.
         let more = container.status.split_once('(').and_then(|(_, rest)| rest.split(')').next());
         let more = more.filter(|more| !more.eq_ignore_ascii_case(&container.state));
         let state = more.map_or(container.state.clone(), |more| format!("{} ({more})", container.state));
@@ -349,7 +349,7 @@ fn happened(number: u64, event: &Message) -> Row {
     Row { id: number.to_string(), name, tone: if is_bad { Tone::Bad } else { Tone::Usual }, cells }
 }
 
-/// As `ls -l` has it: an age would have to be drawn again and again.
+/// An absolute time, as in `ls -l`: an age would need constant redrawing.
 fn clock(time: Timestamp) -> String {
     time.to_zoned(zone()).strftime("%b %e %H:%M:%S").to_string()
 }

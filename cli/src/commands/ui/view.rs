@@ -1,10 +1,10 @@
-//! What there is to be looked at: lists, their rows, and the text that belongs to one of them.
+//! The terminal UI's view types: lists, their rows, and the full-screen text for logs and inspect output.
 
 use std::collections::VecDeque;
 
-/// Lines that are kept of a log.
+/// Maximum number of log lines retained.
 const LINES_MAX: usize = 10_000;
-/// Bytes of them: a line may be as long as whoever prints it likes.
+/// Maximum bytes retained, as a line can be arbitrarily long.
 const BYTES_MAX: usize = 16 << 20;
 
 /// A list.
@@ -21,7 +21,7 @@ pub(super) enum View {
     Volumes,
 }
 
-/// Whose things are shown.
+/// Whether the swarm or the local host is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
     Swarm,
@@ -29,7 +29,7 @@ pub(super) enum Place {
 }
 
 impl Place {
-    /// Its lists, by the digits that lead to them.
+    /// Its tabs, in the order of their digit keys.
     pub(super) fn views(self) -> &'static [View] {
         use View::{Containers, Events, Images, Networks, Nodes, Services, Stacks, Tasks, Volumes};
         match self {
@@ -54,7 +54,7 @@ impl View {
         }
     }
 
-    /// One of it, as `inspect --type` calls it.
+    /// The object type, as `inspect --type` names it.
     pub(super) fn kind(self) -> &'static str {
         match self {
             Self::Services => "service",
@@ -83,7 +83,7 @@ impl View {
         }
     }
 
-    /// The list of what belongs to one of it.
+    /// The view of an object's children.
     pub(super) fn below(self) -> Option<Self> {
         match self {
             Self::Services | Self::Nodes => Some(Self::Tasks),
@@ -92,17 +92,17 @@ impl View {
         }
     }
 
-    /// Whether one of it has an output, and takes a shell.
+    /// Whether its objects have logs and can run a shell.
     pub(super) fn runs(self) -> bool {
         matches!(self, Self::Services | Self::Tasks | Self::Containers)
     }
 }
 
-/// How somebody should feel about a row. Its words say the same.
+/// The severity that colours a row. The row's text carries the same information.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tone {
     Usual,
-    /// It is on its way.
+    /// In progress.
     Busy,
     Bad,
     /// It has ended.
@@ -126,7 +126,7 @@ pub(super) struct Object {
     pub name: String,
 }
 
-/// What a text tells of an object.
+/// What a text view shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Topic {
     Logs,
@@ -142,7 +142,7 @@ pub(super) struct Text {
     pub filter: String,
     /// The first line shown; `None` follows the end.
     top: Option<usize>,
-    /// Characters that are left out on the left.
+    /// The horizontal scroll offset, in characters.
     pub left: usize,
     lines: VecDeque<String>,
     bytes: usize,
@@ -154,7 +154,7 @@ impl Text {
         Self { topic, object, filter: String::new(), top, left: 0, lines: VecDeque::new(), bytes: 0 }
     }
 
-    /// Takes lines at the end; the oldest go.
+    /// Appends lines, dropping the oldest beyond the limits.
     pub(super) fn take(&mut self, lines: Vec<String>) {
         self.bytes += lines.iter().map(String::len).sum::<usize>();
         self.lines.extend(lines);
@@ -166,30 +166,30 @@ impl Text {
         }
     }
 
-    /// The lines that may be shown.
+    /// The lines that match the filter.
     pub(super) fn shown(&self) -> Vec<&str> {
         self.lines.iter().map(String::as_str).filter(|line| matches(line, &self.filter)).collect()
     }
 
-    /// The first line on a screen with this height, of so many.
+    /// The first visible line, for `count` lines on a screen of this height.
     pub(super) fn first(&self, count: usize, height: usize) -> usize {
         let last = count.saturating_sub(height);
         self.top.map_or(last, |top| top.min(last))
     }
 
-    /// Shows another part; the end is followed from there on.
+    /// Scrolls to a line. Scrolling to the end of a log follows it.
     pub(super) fn go(&mut self, to: usize, count: usize, height: usize) {
         let is_end = to >= count.saturating_sub(height) && self.topic == Topic::Logs;
         self.top = (!is_end).then_some(to);
     }
 }
 
-/// Whether a text has a part, whatever its case.
+/// Case-insensitive substring match.
 pub(super) fn matches(text: &str, part: &str) -> bool {
     part.is_empty() || text.to_lowercase().contains(&part.to_lowercase())
 }
 
-/// What a program has printed, without what would act on the terminal.
+/// Strips escape sequences and control characters from process output.
 pub(super) fn plain(printed: &[u8]) -> String {
     let text = String::from_utf8_lossy(printed);
     let mut shown = String::with_capacity(text.len());

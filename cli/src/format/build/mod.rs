@@ -1,4 +1,4 @@
-//! A build as it goes, as docker shows what BuildKit tells: one screen that changes, or line after line.
+//! Shows BuildKit build progress as Docker does: as a live terminal display or as plain lines.
 
 mod plain;
 mod screen;
@@ -26,14 +26,14 @@ struct Shown {
 enum Way {
     Plain(Plain),
     Screen(Screen),
-    /// As it comes, for programs.
+    /// Raw JSON, one line per update.
     Raw,
     /// Only what went wrong.
     Quiet,
 }
 
 impl BuildProgress {
-    /// In docker's words: `auto`, `plain`, `tty`, `rawjson` or `quiet`.
+    /// Takes Docker's `--progress` modes: `auto`, `plain`, `tty`, `rawjson` or `quiet`.
     ///
     /// # Errors
     /// There is no terminal for `tty`.
@@ -48,7 +48,7 @@ impl BuildProgress {
         Ok(Self(Mutex::new(Shown { steps: Steps::default(), way })))
     }
 
-    /// Takes in what is new, to be shown with what else comes soon.
+    /// Records an update, to be shown at the next refresh.
     pub(crate) fn hear(&self, news: BuildNews) {
         let mut shown = self.shown();
         if !matches!(shown.way, Way::Raw) {
@@ -58,12 +58,12 @@ impl BuildProgress {
         }
     }
 
-    /// Shows how it stands; to be called every now and then.
+    /// Shows the current state; call it periodically.
     pub(crate) fn refresh(&self) {
         self.shown().show();
     }
 
-    /// Leaves everything as it stands, and tells of what has failed.
+    /// Shows the final state, and the output of failed steps.
     pub(crate) fn finish(&self) {
         let mut shown = self.shown();
         shown.show();

@@ -1,30 +1,31 @@
-//! A build line after line: each step has a number, and says its part in one piece where it can.
+//! Plain build progress (`--progress plain`): steps are numbered, and each step's output is kept together where
+//! possible.
 
 use jiff::Timestamp;
 use skep_engine::images::StepCount;
 
 use super::steps::{End, Step, Steps, amount, seconds};
 
-/// How long a step may be silent before others that go on have their say, in seconds.
+/// Seconds that the current step may be silent before other running steps are printed.
 const PATIENCE: f64 = 5.0;
-/// What is worth another line of something that is counted: this part of the whole, or so many seconds.
+/// A counter gets another line after advancing by this fraction of its total, or after this many seconds.
 const PROGRESS: f64 = 0.05;
 const PAUSE: f64 = 5.0;
 
-/// What was said so far.
+/// Tracks what has been printed so far.
 #[derive(Debug, Default)]
 pub(super) struct Plain {
-    /// Of each step.
+    /// One entry per step.
     told: Vec<Told>,
-    /// The last number that was given.
+    /// The last step number assigned.
     number: usize,
-    /// The step that speaks, and when it did.
+    /// The step being printed, and when it last printed.
     current: Option<(usize, Timestamp)>,
 }
 
 #[derive(Debug, Default)]
 struct Told {
-    /// 0 before it was spoken of.
+    /// 0 until the step is first printed.
     number: usize,
     lines: usize,
     counts: Vec<StepCount>,
@@ -55,7 +56,7 @@ fn is_due(count: &StepCount, last: Option<&StepCount>) -> bool {
 }
 
 impl Plain {
-    /// What there is to say.
+    /// The new lines to print.
     pub(super) fn lines(&mut self, steps: &Steps, now: Timestamp) -> String {
         self.told.resize_with(steps.all.len(), Told::default);
         let mut text = String::new();
@@ -65,7 +66,7 @@ impl Plain {
         text
     }
 
-    /// Who goes on comes first, then who has ended, and others only when nobody speaks.
+    /// The next step to print: the current one, then finished ones, and others only if the current one is silent.
     fn next(&self, steps: &Steps, now: Timestamp) -> Option<usize> {
         let has_more = |at: &usize| self.told[*at].has_more(&steps.all[*at]);
         let current = self.current.map(|(at, _)| at).filter(has_more);

@@ -1,4 +1,4 @@
-//! A build on a terminal: a line for each step, with what the ones that go on say last.
+//! Terminal build progress (`--progress tty`): one line per step, with the latest output of running steps.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use jiff::Timestamp;
@@ -6,12 +6,12 @@ use jiff::Timestamp;
 use super::steps::{End, Step, Steps, amount, seconds};
 use crate::terminal;
 
-/// Lines that are shown of what a step says.
+/// How many output lines of a step are shown.
 const LAST_LINES: usize = 6;
-/// Of a terminal that does not tell.
+/// The default size, if the terminal reports none.
 const SIZE: (u16, u16) = (24, 80);
 
-/// The part of the terminal that is drawn anew.
+/// The region of the terminal that is redrawn.
 #[derive(Debug)]
 pub(super) struct Screen(ProgressBar);
 
@@ -27,13 +27,13 @@ impl Screen {
     pub(super) fn draw(&self, steps: &Steps) {
         let (rows, columns) = size();
         let mut lines = lines(steps, steps.there(Timestamp::now()), columns);
-        // The heading stays, and what was last.
+        // Keep the heading and the last lines.
         let more = lines.len().saturating_sub(rows.saturating_sub(1).max(2));
         lines.drain(1..=more);
         self.0.set_message(lines.join("\n"));
     }
 
-    /// Leaves everything that there is to see.
+    /// Prints the complete final state.
     pub(super) fn finish(&self, steps: &Steps) {
         self.0.finish_and_clear();
         eprintln!("{}", lines(steps, steps.there(Timestamp::now()), size().1).join("\n"));
@@ -84,7 +84,7 @@ fn row(text: &str, seconds: f64, columns: usize) -> String {
     format!("{:<room$}{time}", cut(text, room))
 }
 
-/// What programs say may move the cursor, or be longer than a line.
+/// Strips control characters, which could move the cursor, and truncates to the line width.
 fn cut(text: &str, columns: usize) -> String {
     text.chars().filter(|character| !character.is_control()).take(columns).collect()
 }

@@ -1,4 +1,4 @@
-//! What is known of the steps of a build.
+//! The state of a build's steps, accumulated from BuildKit's status updates.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -6,32 +6,32 @@ use jiff::Timestamp;
 use skep_common::human;
 use skep_engine::images::{BuildNews, BuildStep, StepCount, StepOutput};
 
-/// Lines of a step's output that are told again when it has failed.
+/// How many output lines of a failed step are repeated.
 const LAST_LINES: usize = 10;
 /// Significant digits of sizes.
 const DIGITS: usize = 3;
-/// How the error ends of a step that was ended for another's failure: BuildKit has no other sign of it.
+/// The error suffix of a step that was canceled because another failed; BuildKit gives no other indication.
 const CANCELED: &str = "context canceled";
 
-/// All steps, in the order in which they were heard of.
+/// All steps, in order of first appearance.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
     pub all: Vec<Step>,
-    /// Where each of them is, by its id.
+    /// The index of each step, by ID.
     places: HashMap<String, usize>,
-    /// What this machine's clock is ahead of the server's, in seconds.
+    /// How many seconds the local clock is ahead of the server's.
     ahead: Option<f64>,
     place: Option<String>,
 }
 
-/// One of them.
+/// One build step.
 #[derive(Debug, Default)]
 pub(super) struct Step {
     pub told: BuildStep,
     /// When it began and ended, each time.
     spans: BTreeMap<Timestamp, Option<Timestamp>>,
     pub counts: Vec<StepCount>,
-    /// Lines that it has said, with their seconds; the last one may go on.
+    /// Its output lines, each with its elapsed seconds; the last may be incomplete.
     pub said: Vec<String>,
     is_open: bool,
 }
@@ -46,7 +46,7 @@ pub(super) enum End {
 }
 
 impl Steps {
-    /// Takes in what is new; `now` is by this machine's clock.
+    /// Applies an update; `now` is local time.
     pub(super) fn hear(&mut self, news: BuildNews, now: Timestamp) {
         for told in news.steps {
             if let Some(started) = told.started {
@@ -88,13 +88,13 @@ impl Steps {
         self.all.get_mut(*self.places.get(id)?)
     }
 
-    /// What the server's clock says now.
+    /// Converts local time to the server's clock.
     pub(super) fn there(&self, now: Timestamp) -> Timestamp {
         let ahead = jiff::SignedDuration::try_from_secs_f64(self.ahead.unwrap_or_default()).unwrap_or_default();
         now.checked_sub(ahead).unwrap_or(now)
     }
 
-    /// What those steps have said last that have failed, and where in the Dockerfile that was.
+    /// The last output of the failed steps, and the location in the Dockerfile.
     pub(super) fn failures(&self) -> String {
         let mut text = String::new();
         for step in self.all.iter().filter(|step| step.end() == Some(End::Failed)) {
@@ -112,7 +112,7 @@ impl Step {
         if let Some(started) = told.started {
             self.spans.insert(started, told.completed);
         }
-        // A step may be told of again before it begins.
+        // Ignore an update without a start time for a step that has already started.
         if self.told.started.is_none() || told.started.is_some() {
             self.told = told;
         }
@@ -139,7 +139,7 @@ impl Step {
         self.told.started.is_some()
     }
 
-    /// Whole lines that it has said.
+    /// Its complete output lines.
     pub(super) fn lines(&self) -> &[String] {
         &self.said[..self.said.len() - usize::from(self.is_open && self.end().is_none())]
     }
@@ -160,7 +160,7 @@ impl Step {
     }
 }
 
-/// From one moment to another.
+/// The seconds between two timestamps.
 pub(super) fn seconds(from: Timestamp, to: Timestamp) -> f64 {
     to.duration_since(from).as_secs_f64()
 }

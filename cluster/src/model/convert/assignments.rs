@@ -1,4 +1,4 @@
-//! Assignments: on their way to a node, and as the node remembers them.
+//! Protobuf conversions of assignments, for sending to a node and for its persisted state.
 
 use std::sync::Arc;
 

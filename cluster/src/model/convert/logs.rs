@@ -1,4 +1,4 @@
-//! Lines of containers, and what of them is asked for.
+//! Protobuf conversions of container log lines and log requests.
 
 use super::super::{LogAnswer, LogLine, LogOptions, LogOrder, LogStream, TaskId, TaskLine};
 use crate::api;

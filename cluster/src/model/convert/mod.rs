@@ -1,5 +1,5 @@
-//! From the wire's and the log's form to the model's and back. Nowhere else is a part looked for that may be missing:
-//! what an older release did not write is what its default says.
+//! Conversions between the protobuf types (gRPC and Raft log) and the model. Missing fields are handled only here: what
+//! an older release did not write gets its default.
 
 use super::{
     Attachment, Blob, Cluster, Endpoint, EndpointSpec, Mode, Network, NetworkAttachment, NetworkAttachmentSpec,

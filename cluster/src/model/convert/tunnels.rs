@@ -1,4 +1,4 @@
-//! What a tunnel leads to.
+//! Protobuf conversions of tunnel targets.
 
 use super::super::{TunnelEnd, TunnelProgram};
 use crate::api::{self, tunnel_target::End};

@@ -1,8 +1,8 @@
-//! A manager that has got another address calls on the nodes that miss it: where they know no other, they would ask at the old one
-//! for ever.
+//! Announces a manager's new address to disconnected nodes, which would otherwise retry the old one forever if they
+//! know no other manager.
 //!
-//! Invariant: **a node takes a new address only from a manager that it knows, and only for that one**. Who else the managers are, it
-//! is told in a session.
+//! Invariant: **a node accepts a new address only from a manager that it knows, and only for that manager**. It learns
+//! the other managers in a session.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,18 +25,18 @@ use crate::transport::Caller;
 
 /// Pause between two rounds of calls, milliseconds before they are scaled.
 const PAUSE_MS: u64 = 1000;
-/// It grows to this while the same nodes do not answer: one of them may be switched on months later.
+/// Backoff limit while the same nodes do not respond: one of them may be switched on months later.
 const PAUSE_MAX_MS: u64 = 30_000;
 /// So many nodes are called at the same time.
 const CALLS_MAX: usize = 32;
 
 impl Active {
-    /// What hears of managers' new addresses.
+    /// The service that receives managers' new addresses.
     pub(super) fn hear_of_moves(self: &Arc<Self>) -> Routes {
         Routes::new(MovesServer::from_arc(Arc::clone(self)))
     }
 
-    /// Tells this manager's address to every node that is missed, once, if it ever had another.
+    /// If this manager's address has ever changed, sends it once to every disconnected node.
     pub(super) async fn call_on_nodes(&self, stop: CancellationToken) {
         if self.state().has_moved {
             stop.run_until_cancelled(self.keep_calling()).await;
@@ -65,7 +65,7 @@ impl Active {
             .collect()
     }
 
-    /// Gives the node back if it knows the address now.
+    /// Returns the node if it now knows the address.
     async fn call_on(&self, node: NodeId, at: SocketAddr) -> Option<NodeId> {
         let (timing, request) = (self.config.timing, TellAddressRequest { addr: self.state().advertise_addr.clone() });
         let call = async {
@@ -76,7 +76,7 @@ impl Active {
         match self.clock().limit(timing.connect(), call).await.unwrap_or_else(|late| Err(late.to_string())) {
             Ok(_) => Some(node),
             Err(reason) => {
-                tracing::debug!(node.id = %node, addr = %at, reason, "the node is not told this manager's address");
+                tracing::debug!(node.id = %node, addr = %at, reason, "cannot announce this manager's address to the node");
                 None
             }
         }

@@ -1,5 +1,5 @@
-//! The certificate of a node that is in a swarm: renewed in time, of the root that signs now, and looked at before it is
-//! taken into use.
+//! Renews a swarm node's certificate before it expires and after a root rotation, and validates each new one before
+//! use.
 
 use std::sync::Arc;
 
@@ -71,9 +71,9 @@ impl Active {
         Ok(())
     }
 
-    /// Makes a new certificate where the present one is not valid and this node is a manager: then nobody can be asked
-    /// for one, but the root key is in its own state. False where there was nothing to do. Other nodes whose certificate
-    /// has expired have to join again: whoever they are must be shown by a token.
+    /// Issues a new certificate locally if the current one is invalid and this node is a manager: it cannot call other
+    /// managers, but has the root key in its state. Returns false if there was nothing to do. Other nodes with an
+    /// expired certificate must rejoin, and authenticate with a token.
     pub(super) async fn heal(&self) -> Result<bool, NodeError> {
         let now = self.clock().now();
         if self.role() != NodeRole::Manager || ca::validity(&self.files.node_pem()?)?.contains(&now) {
@@ -100,7 +100,7 @@ impl Active {
             crate::transport::verify(roots, &self.files.node_pem()?, self.clock().now())?;
             self.files.save_root(roots)?;
             self.use_files()?;
-            tracing::info!("trusts other root certificates, as the swarm does");
+            tracing::info!("updated the trusted root certificates to those of the swarm");
         }
         let signer = if has_news { self.standing().signer } else { self.authority.borrow().signer.clone() };
         let is_due = !message.signer.is_empty() && message.signer != signer;
@@ -113,7 +113,7 @@ impl Active {
         Ok(())
     }
 
-    /// Has the leader hear whose certificate this node has, if it has not.
+    /// Publishes this node's signer and trusted roots to the leader, if they have changed.
     pub(super) fn tell_standing(&self) {
         let standing = self.standing();
         self.authority.send_if_modified(|told| {

@@ -1,4 +1,4 @@
-//! What is told of a node in a swarm to who scrapes its agent.
+//! Health status and Prometheus metrics of a node in a swarm.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::metrics::{gauge, gauges};
 use crate::store::{Store, View};
 
 impl Active {
-    /// Why it does not do its whole part; `None` if it does.
+    /// Why the node is not fully operational; `None` if it is.
     pub(in crate::node) fn hindrance(&self) -> Option<String> {
         let info = self.info();
         if !info.error.is_empty() {
@@ -28,18 +28,18 @@ impl Active {
         Some(reason.to_owned())
     }
 
-    /// Has its numbers told.
+    /// Registers the node's metrics.
     pub(in crate::node) fn register(&self, registry: &mut Registry) {
         let Some(manager) = self.manager.borrow().clone() else { return };
         let raft = manager.raft();
         let leadership = raft.leadership().borrow().clone();
-        let term = ("skep_raft_term", "Term of the managers' consensus, which grows with every election");
+        let term = ("skep_raft_term", "Current Raft term, which increases with every election");
         gauge(registry, term, leadership.term);
         let leader = ("skep_raft_leader", "Whether this manager leads");
         gauge(registry, leader, u64::from(leadership.leading));
         let log = ("skep_raft_log_bytes", "Size of the log that this manager keeps beside its last snapshot");
         gauge(registry, log, raft.log_bytes() as u64);
-        // Told by one alone, it can be added up over all agents.
+        // Only the leader reports these, so they can be summed over all agents.
         if leadership.leading {
             register_swarm(&raft.view(), registry);
         }

@@ -1,4 +1,4 @@
-//! Who of the managers is there, and how much each of them knows: what whoever goes on without the others has to know.
+//! Reports which managers are reachable and how current each one's Raft log is, for recovery from a lost quorum.
 
 use futures::future::join_all;
 use tonic::Code;
@@ -47,7 +47,7 @@ impl Active {
             let channel = self.peers.channel(addr).map_err(|error| error.to_string())?;
             match RaftMembershipClient::new(channel).position(PositionRequest {}).await {
                 Ok(answer) => Ok(answer.into_inner()),
-                // Of a release that does not know the question: it is there, and says no more.
+                // An older release without this call: it is reachable, but gives no position.
                 Err(status) if status.code() == Code::Unimplemented => Ok(PositionResponse::default()),
                 Err(status) => Err(crate::transport::explain(&status)),
             }

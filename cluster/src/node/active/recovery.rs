@@ -1,4 +1,4 @@
-//! Going on after something was lost: the majority of the managers, or the machine's address.
+//! Recovery from a lost quorum (`--force-new-cluster`) and from a change of the host's address.
 
 use std::sync::{Arc, PoisonError};
 
@@ -18,8 +18,8 @@ use crate::store::{View, create, update};
 const LOOK_MS: u64 = 3000;
 
 impl Active {
-    /// Makes a swarm of this manager alone out of what it knows: the way back from a lost majority. It is reached at the
-    /// addresses that `request` names, and at those of before where it names none.
+    /// Creates a single-manager swarm from this manager's state, to recover from a lost quorum. It uses the addresses
+    /// in `request`, or its previous ones where none are given.
     ///
     /// # Errors
     /// If the node is no manager, has never known the state, or cannot start with it. It is then what it was before.
@@ -34,7 +34,7 @@ impl Active {
         bootstrap::check_settings(request)?;
         let addresses = self.addresses_asked_for(request)?;
         {
-            // Where this fails, the manager of before is started again by whoever looks after it.
+            // If this fails, the supervisor restarts the previous manager.
             let _replacing = self.replacing.lock().await;
             self.stop_manager().await;
             let listener = bind(&addresses.listen).await?;
@@ -51,7 +51,7 @@ impl Active {
 
     /// What this manager knows, with itself in it, and locked if that is asked for.
     fn state_to_go_on_with(&self, request: &InitRequest) -> Result<View, NodeError> {
-        // Without a majority nobody can tell which of the last entries were committed: all are kept.
+        // Without a quorum it is unknown which of the last entries were committed: all are kept.
         let mut view = self.view_on_disk()?;
         let Some(mut cluster) = view.cluster().map(|cluster| Cluster::clone(cluster)) else {
             return Err(NodeError::refused(
@@ -103,7 +103,8 @@ impl Active {
         Ok(())
     }
 
-    /// Follows the machine to another address: until the others know it, they send to where nobody is.
+    /// Detects a change of the host's address and switches to the new one: until other nodes know it, they send to the
+    /// old one.
     pub(super) async fn follow_addresses(self: Arc<Self>) {
         let mut suspected = None;
         loop {
@@ -126,7 +127,7 @@ impl Active {
                     let state = self.state().clone();
                     self.files.save_state(&state)
                 }
-                // An address that is being set anew is away for a moment.
+                // Confirmed by two polls, since an address that is being reconfigured disappears briefly.
                 Finding::Moved(addresses) if suspected.as_ref() == Some(&addresses) => self.move_to(addresses).await,
                 Finding::Moved(addresses) => {
                     suspected = Some(addresses);

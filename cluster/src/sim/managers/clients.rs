@@ -1,5 +1,5 @@
-//! Clients of all managers, and what they were answered: there has to be an order of all calls, each at one moment between its
-//! beginning and its end, in which the answers are right.
+//! Simulated clients of all managers, and a linearizability check of their history: there must be an order of all
+//! calls, each at one instant between its start and end, in which the responses are correct.
 
 use std::collections::BTreeMap;
 use std::future::Future;

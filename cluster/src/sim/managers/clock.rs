@@ -1,4 +1,5 @@
-//! The runtime's own time, which passes when everybody waits, and a wall clock for each machine, which somebody sets.
+//! Simulated time: the runtime's virtual clock, which advances when all tasks wait, and a settable wall clock for each
+//! host.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

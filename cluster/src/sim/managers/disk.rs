@@ -1,5 +1,5 @@
-//! A disk below a manager's files that is slow, full or failing when it is told to be, and that loses in a power cut a part of
-//! what was not synced: each sector by itself, and of the changes of names the last ones.
+//! A simulated disk with fault injection: it can be slow, full or failing. A power cut loses part of the unsynced data:
+//! individual sectors, and the latest directory changes.
 
 use std::collections::BTreeMap;
 use std::io;

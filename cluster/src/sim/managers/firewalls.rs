@@ -1,4 +1,4 @@
-//! Managers that can call, and cannot be called.
+//! Simulation tests of firewalled managers, which can open connections but not accept them.
 
 use std::time::Duration;
 

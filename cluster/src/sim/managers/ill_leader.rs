@@ -1,4 +1,4 @@
-//! A leader whose disk fails, among managers that are well.
+//! Simulation tests of a leader whose disk fails while the other managers are healthy.
 
 use super::Swarm;
 use super::clients::{Socket, spec};

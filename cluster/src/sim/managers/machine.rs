@@ -1,4 +1,4 @@
-//! The machine of a manager, and who starts it again there: what is left of an agent.
+//! A manager's simulated host, with a minimal stand-in for the agent that restarts it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

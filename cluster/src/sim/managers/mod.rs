@@ -1,5 +1,6 @@
-//! Real managers in one thread and in virtual time: raft, its files, the gate, the control API and the brains, over a network
-//! and disks that do what a seed says. What their clients are answered meanwhile has to fit together, and so has what is left.
+//! Deterministic simulation of real managers, in one thread and virtual time: Raft, its files, the leader proxy, the
+//! control API and the reconcilers, over a network and disks with seeded faults. The clients' responses and the final
+//! state must be consistent.
 
 mod clients;
 mod clock;

@@ -1,5 +1,5 @@
-//! What lies between the managers. Each connection is a pipe in memory with real HTTP/2 in it; every request is taken out at
-//! its far end, and travels as a message: late, out of order, twice, or not at all.
+//! The simulated network between managers. Each connection is an in-memory pipe carrying real HTTP/2. Every request is
+//! extracted at its far end and travels as a message that may be delayed, reordered, duplicated or dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -71,9 +71,9 @@ impl Transport {
     /// Validates the realm of a challenge.
     fn token_server(&self, realm: &str) -> Result<Url, RegistryError> {
         let bad = |reason: String| RegistryError::Challenge { host: self.host(), reason };
-        let url = Url::parse(realm).map_err(|_| bad(format!("its token server {realm:?} is no address")))?;
+        let url = Url::parse(realm).map_err(|_| bad(format!("its token server {realm:?} is not a valid URL")))?;
         if !matches!(url.scheme(), "https" | "http") {
-            return Err(bad(format!("its token server {realm:?} is not reached by http")));
+            return Err(bad(format!("its token server {realm:?} is not an http or https URL")));
         }
         if self.credentials.is_some() && url.scheme() == "http" && !self.is_plain() {
             return Err(bad(format!("its token server {realm:?} would be sent the password unencrypted")));

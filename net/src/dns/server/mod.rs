@@ -1,7 +1,8 @@
-//! The name server of one container: sockets, clients and questions under way. Called by the shim's loop.
+//! One container's embedded DNS server: its sockets, TCP clients and forwarded queries. Driven by the shim's event
+//! loop.
 //!
-//! Invariants: it never blocks; what it holds is bounded; an answer from elsewhere than the server
-//! that was asked cannot reach a client (connected socket, fresh port and id for every question).
+//! Invariants: it never blocks; its memory is bounded; only a response from the queried server can reach a client
+//! (connected socket, fresh port and id for every query).
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -24,7 +25,7 @@ use super::zones::Zones;
 use crate::kernel::netns;
 use crate::model::intent::DnsPorts;
 
-/// Questions under way at other servers; one more is answered SERVFAIL at once.
+/// The maximum number of forwarded queries in flight; further ones get SERVFAIL immediately.
 const FORWARDS_MAX: usize = 256;
 /// Clients connected by TCP; one more is hung up on.
 const CLIENTS_MAX: usize = 64;
@@ -36,7 +37,8 @@ const ROUNDS: usize = 2;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages handled in one go, so that the shim's other work gets its turn.
 const BURST: usize = 64;
-/// What waits for that, octets as the kernel counts them: some thousand questions. By default it drops those beyond 300.
+/// The UDP receive buffer in bytes as the kernel counts them: a few thousand queries. With the default it drops those
+/// beyond 300.
 const WAITING: usize = 2 << 20;
 
 const TOKEN_UDP: u64 = 0;
@@ -48,9 +50,9 @@ const TOKEN_FIRST_FREE: u64 = 2;
 pub struct Config {
     /// Record files (RUN_ROOT/dns/NETWORK.json) of the container's networks, in order. They need not exist yet.
     pub record_files: Vec<PathBuf>,
-    /// More names, in lower case, for names of these networks.
+    /// Link aliases, in lower case, mapped to names on these networks.
     pub links: BTreeMap<String, String>,
-    /// Who knows the other names.
+    /// Where other names are forwarded.
     pub upstream: Upstream,
 }
 
@@ -89,7 +91,7 @@ struct Client {
     deadline: Instant,
 }
 
-/// A question that somebody else has to answer.
+/// A query that has to be forwarded.
 #[derive(Debug)]
 struct Inquiry {
     origin: Origin,
@@ -98,18 +100,18 @@ struct Inquiry {
     message: Message,
     /// Servers still to ask.
     servers: Vec<SocketAddr>,
-    /// What a server answered that could not help.
+    /// An upstream error response, returned if no other server answers.
     excuse: Option<Vec<u8>>,
-    /// What is answered if nobody knows more of a name of ours.
+    /// For a local name: the response to send if upstream has no records.
     own: Option<Vec<u8>>,
 }
 
 #[derive(Debug)]
 struct Forward {
     inquiry: Inquiry,
-    /// The id under which it is out.
+    /// The message id of the upstream query.
     id: u16,
-    /// Who has it.
+    /// The server being queried.
     server: SocketAddr,
     socket: Asked,
     deadline: Instant,
@@ -134,7 +136,7 @@ impl Origin {
     }
 }
 
-/// How a question is out: by the transport by which it came.
+/// The socket of a forwarded query, with the same transport that the client used.
 #[derive(Debug)]
 enum Asked {
     Udp(UdpSocket),
@@ -166,7 +168,7 @@ impl Server {
         let failed = |action| move |source| ServerError::Socket { action, source };
         udp.set_nonblocking(true).map_err(failed("make a socket non-blocking"))?;
         listener.set_nonblocking(true).map_err(failed("make a socket non-blocking"))?;
-        // Without the privilege, it is as it was.
+        // Without the privilege, the default size stays.
         socket::setsockopt(&udp, sockopt::RcvBufForce, &WAITING).ok();
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)
             .map_err(io::Error::from)
@@ -189,13 +191,13 @@ impl Server {
         Ok(server)
     }
 
-    /// Answers from something else. Questions under way go on.
+    /// Replaces the configuration. Queries in flight continue.
     pub fn change(&mut self, config: Config) {
         self.upstream = config.upstream;
         self.zones = Zones::new(config.record_files, config.links);
     }
 
-    /// Where it is asked, in the container's network namespace.
+    /// The ports it listens on, in the container's network namespace.
     ///
     /// # Errors
     /// The kernel does not tell.
@@ -249,10 +251,10 @@ impl Server {
 
     fn reply(&mut self, origin: Origin, bytes: &[u8]) {
         match origin {
-            // A client that does not take its answer asks again.
+            // A client that misses the response retries.
             Origin::Udp(to) => drop(self.udp.send_to(bytes, to)),
             Origin::Tcp(token) => match self.clients.get_mut(&token) {
-                // Of a client that takes no answers no more is asked, but what was, is answered meanwhile.
+                // Reading from a backlogged client stops, but responses to earlier queries can still arrive.
                 Some(client) if client.stream.is_backlogged() => drop(self.clients.remove(&token)),
                 Some(client) => client.stream.queue(bytes),
                 None => {}
@@ -263,7 +265,8 @@ impl Server {
     fn forward(&mut self, question: &[u8], message: Message, own: Option<Vec<u8>>, origin: Origin, now: Instant) {
         let servers = self.silence.in_order(self.upstream.servers(), question, now);
         if servers.is_empty() {
-            // Where nobody is to be asked, what we do not know does not exist. A machine may have no server yet.
+            // With forwarding disabled, unknown names do not exist. Otherwise the host may just have no name server
+            // yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
             let answer = own.unwrap_or_else(|| answer::failure(&message, code, origin.transport()));
             return self.reply(origin, &answer);
@@ -336,7 +339,7 @@ impl Server {
         }
     }
 
-    /// After an answer from elsewhere.
+    /// Resumes serving a TCP client after an upstream response.
     fn serve_again(&mut self, origin: Origin, now: Instant) {
         if let Origin::Tcp(token) = origin {
             self.serve(token, now);
@@ -365,7 +368,7 @@ impl Server {
         self.serve(token, now);
     }
 
-    /// Sends a client what waits for it and answers what it has asked, as long as it takes the answers.
+    /// Flushes a TCP client's pending output and handles its queries, as long as it reads the responses.
     fn serve(&mut self, token: u64, now: Instant) {
         for _ in 0..BURST {
             let Some(client) = self.clients.get_mut(&token) else { return };
@@ -453,7 +456,7 @@ impl Forward {
     }
 }
 
-/// Sends the question from a fresh port under the id given.
+/// Sends the query from a fresh port with the given id.
 fn ask(server: SocketAddr, question: &[u8], id: u16, transport: Transport) -> io::Result<Asked> {
     let mut bytes = question.to_vec();
     bytes.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&id.to_be_bytes());

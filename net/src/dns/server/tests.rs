@@ -1,4 +1,4 @@
-//! The server, asked over real sockets.
+//! Tests of the DNS server over real sockets.
 
 use super::super::records::{self, RecordFile};
 use super::super::stream::OUTGOING_MAX;

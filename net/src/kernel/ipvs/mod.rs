@@ -1,4 +1,4 @@
-//! The IP virtual server by generic netlink (linux/ip_vs.h).
+//! IPVS (IP virtual server) client over generic netlink (linux/ip_vs.h).
 //!
 //! Used by observe and apply where the kernel has it. Only what the load balancer needs: virtual
 //! services found by firewall mark, with backends reached by NAT.
@@ -99,10 +99,10 @@ pub(crate) fn add_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io:
 
 const BALANCES: [Balance; 2] = [Balance::RoundRobin, Balance::LeastConnections];
 
-/// The kernel's names for a way to spread connections: the one that is wanted, and what serves where it has not that.
+/// The IPVS scheduler names for a balancing method: the preferred one and a fallback.
 fn schedulers(balance: Balance) -> [&'static str; 2] {
     match balance {
-        // Where clients keep their backends, rules choose them.
+        // Source-hashed services are balanced by nftables rules.
         Balance::RoundRobin | Balance::Source => ["rr", "wrr"],
         Balance::LeastConnections => ["wlc", "lc"],
     }
@@ -173,7 +173,7 @@ fn service_message(family: u16, number: u8, mark: u32, scheduler: &str) -> Messa
     request
 }
 
-/// With a scheduler it is described, and otherwise only named.
+/// With a scheduler, writes the full service definition; otherwise only its identifier.
 fn put_service(request: &mut Message, mark: u32, scheduler: Option<&str>) {
     request.nest(IPVS_CMD_ATTR_SERVICE, |service| {
         service.u16(IPVS_SVC_ATTR_AF, nix::libc::AF_INET as u16);

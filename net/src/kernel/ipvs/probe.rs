@@ -1,4 +1,4 @@
-//! Whether this kernel's IPVS can balance for us.
+//! Probes whether this kernel's IPVS is usable for load balancing.
 
 use std::io;
 use std::sync::OnceLock;
@@ -19,12 +19,13 @@ pub(crate) fn is_usable() -> bool {
 
 fn try_out() -> io::Result<bool> {
     let socket = NetlinkSocket::open(Protocol::Generic)?;
-    // Without that setting (CONFIG_IP_VS_NFCT) no rule translates what IPVS passes on, and answers miss the balancer.
+    // Without that setting (CONFIG_IP_VS_NFCT), rules cannot SNAT IPVS traffic, and replies bypass the balancer.
     let Some(family) = family(&socket)?.filter(|_| sysctl::read("net/ipv4/vs/conntrack").is_ok()) else {
         return Ok(false);
     };
     let tried = std::thread::Builder::new().spawn(move || make_service(family))?.join();
-    // Its round robin is a module of its own. Who may not try, as an ordinary user, takes that to be there.
+    // The round-robin scheduler is a separate module. Without permission to probe, as in rootless mode, assume that it
+    // exists.
     Ok(!matches!(tried, Ok(Err(failure)) if errno(&failure) == Some(nix::libc::ENOENT)))
 }
 

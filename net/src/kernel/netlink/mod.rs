@@ -1,5 +1,5 @@
-//! Netlink: links, addresses, routes and neighbours through rtnetlink; a small blocking socket and
-//! codec of our own for nftables and IPVS; the kernel's notices of changes.
+//! Netlink: links, addresses, routes and neighbours through rtnetlink; a small blocking socket and codec for nftables
+//! and IPVS; and monitoring of the kernel's change notifications.
 //!
 //! Used by what looks at the kernel or changes it, never by plans. The own codec knows only the attributes that are used: kernels
 //! from 4.18 on differ in the others.

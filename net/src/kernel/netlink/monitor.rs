@@ -1,5 +1,6 @@
-//! In which network namespaces something has changed, as the kernel announces it to one of them (netlink(7),
-//! `NETLINK_LISTEN_ALL_NSID`). It does so for those that have a number there. A socket in each would keep it from ending.
+//! Netlink monitor: finds which network namespaces have changed, from the notifications that the kernel sends to one of
+//! them (netlink(7), `NETLINK_LISTEN_ALL_NSID`). It covers the namespaces that have an NSID there. A socket in each
+//! namespace would keep it alive.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSliceMut};
@@ -18,23 +19,23 @@ use crate::kernel::sys;
 const ROUTING: [u32; 8] = [1, 5, 7, 8, 9, 11, 19, 24];
 /// `NFNLGRP_NFTABLES`
 const RULES: [u32; 1] = [7];
-/// Octets that may wait in the kernel: about what the start of four hundred containers is worth.
+/// The receive buffer in bytes: about enough for starting four hundred containers.
 const ROOM: usize = 16 << 20;
 
 /// Of linux/net_namespace.h.
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
-/// The number of a namespace that has none; who gives it asks for any.
+/// The NSID of a namespace that has none; in a request it means "assign any".
 const NO_NUMBER: i32 = -1;
 
-/// What is announced from now on.
+/// A subscription to change notifications.
 #[derive(Debug)]
 pub(crate) struct Notices {
     routing: OwnedFd,
     rules: OwnedFd,
 }
 
-/// Where something has changed, by the numbers of the namespaces; `None` is the one that listens.
+/// The namespaces that have changed, by NSID; `None` is the listening namespace.
 #[derive(Debug)]
 pub(crate) struct Stirred {
     /// A link, an address, a route or a rule for routing.
@@ -49,24 +50,24 @@ impl Notices {
         let listen = |protocol, groups: &[u32]| {
             let socket = bound(protocol, groups.iter().map(|group| 1 << (group - 1)).sum())?;
             sys::hear_all_namespaces(&socket)?;
-            // With less, more is lost, which is known then.
+            // With a smaller buffer more notifications are lost, but the loss is detected.
             let _ = socket::setsockopt(&socket, sockopt::RcvBufForce, &ROOM);
             Ok::<_, io::Error>(socket)
         };
         Ok(Self { routing: listen(Protocol::Route, &ROUTING)?, rules: listen(Protocol::Netfilter, &RULES)? })
     }
 
-    /// What there is since the last call.
+    /// The changes since the last call.
     ///
     /// # Errors
-    /// Some were lost. Then nothing is known by these any more.
+    /// Notifications were lost, so any namespace may have changed.
     pub(crate) fn take(&self) -> io::Result<Stirred> {
         Ok(Stirred { routing: senders(&self.routing)?, rules: senders(&self.rules)? })
     }
 }
 
 fn senders(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
-    /// More than there is room for: somebody changes things as fast as they are read.
+    /// More than the buffer holds: changes arrive as fast as they are read.
     const MOST: usize = ROOM / 128;
     let number = |control| match control {
         ControlMessageOwned::Unknown(told) if told.cmsg_header.cmsg_type == libc::NETLINK_LISTEN_ALL_NSID => {
@@ -85,14 +86,14 @@ fn senders(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
     Err(Errno::ENOBUFS.into())
 }
 
-/// The number of a namespace in that of a routing socket, if it has one. It may have been another's, which has ended.
+/// A namespace's NSID in the namespace of a routing socket, if it has one. NSIDs of destroyed namespaces are reused.
 pub(crate) fn number(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<Option<i32>> {
     let answer = socket.query(about(libc::RTM_GETNSID, namespace))?;
     let number = Attributes::after(&answer, 1).get(NETNSA_NSID).and_then(|number| number.payload.try_into().ok());
     Ok(number.map(i32::from_ne_bytes).filter(|number| *number != NO_NUMBER))
 }
 
-/// Gives it one.
+/// Assigns an NSID to a namespace.
 pub(crate) fn give_number(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<()> {
     let mut request = about(libc::RTM_NEWNSID, namespace);
     request.u32(NETNSA_NSID, NO_NUMBER.cast_unsigned());

@@ -1,8 +1,9 @@
-//! Answers that leave by the way their question came in, whoever asked (ip-rule(8)).
+//! Policy routing that sends replies back through the balancer on which their request arrived, whatever the client's
+//! address (ip-rule(8)).
 //!
-//! Used by observe and apply, in the namespaces of the mesh's tasks. A connection's packets are marked with the address of
-//! the balancer that they came in over, and for each balancer there is one rule, and one table with one route, of the same
-//! number: so neither has to be allotted, and a leftover of either is found again.
+//! Used by observe and apply, in the namespaces of the mesh's tasks. A connection's packets are marked with the address
+//! of the balancer they arrived through. Each balancer has one rule and one single-route table with that same number,
+//! so neither needs allocation and leftovers can be found again.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -34,7 +35,7 @@ fn rule_of(family: Family) -> RuleMessage {
     rule
 }
 
-/// The balancers back to which there is a way over a link, by their addresses of one family.
+/// The addresses, in one family, of the balancers that have a return route over a link.
 pub(crate) fn list(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<IpAddr>> {
     let rule = |packet| if let Packet::NewRule(rule) = packet { marked(&rule) } else { None };
     let marked: BTreeSet<u32> = socket.list(&Packet::GetRule(rule_of(family)), rule)?.into_iter().collect();
@@ -44,7 +45,7 @@ pub(crate) fn list(socket: &RouteSocket, family: Family, index: u32) -> io::Resu
     all_routes(socket, family, |route| entry(&route, index).filter(|entry| marked.contains(&number(*entry))))
 }
 
-/// The number of a rule that leads a mark to the table of the same number.
+/// The mark of a rule that selects the table of the same number.
 fn marked(rule: &RuleMessage) -> Option<u32> {
     let find = |of: fn(&RuleAttribute) -> Option<u32>| rule.attributes.iter().find_map(of);
     let mark = find(|attribute| match attribute {
@@ -58,7 +59,7 @@ fn marked(rule: &RuleMessage) -> Option<u32> {
     mark.filter(|_| mark == table)
 }
 
-/// Whose way back over the link a route is.
+/// The balancer's address, if this is a return route over the link.
 fn entry(route: &RouteMessage, index: u32) -> Option<IpAddr> {
     let find = |of: fn(&RouteAttribute) -> Option<u32>| route.attributes.iter().find_map(of);
     let gateway = route.attributes.iter().find_map(|attribute| match attribute {
@@ -89,7 +90,7 @@ fn route(index: u32, entry: IpAddr) -> RouteMessage {
     }
 }
 
-/// What leads the mark to the table.
+/// The rule that maps the mark to the table.
 fn rule(entry: IpAddr) -> RuleMessage {
     let mut rule = rule_of(Family::of(entry));
     rule.header.action = RuleAction::ToTable;
@@ -101,13 +102,13 @@ fn rule(entry: IpAddr) -> RuleMessage {
     rule
 }
 
-/// Makes the way back over a link to a balancer. The rule comes last: what it leads to is there.
+/// Adds the return route over a link to a balancer. The rule comes last, so that its table exists.
 pub(crate) fn add(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
     socket.request(socket.handle.route().add(route(index, entry)).replace().execute())?;
     let mut request = socket.handle.rule().add();
     *request.message_mut() = rule(entry);
     match socket.request(request.execute()) {
-        // It outlives a link, and its route with it.
+        // The rule outlives a link and its route.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
         result => result,
     }

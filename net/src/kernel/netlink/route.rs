@@ -44,9 +44,9 @@ use crate::model::macvlan::Sharing;
 /// NUD_NOARP and NUD_PERMANENT together, as static forwarding entries have them.
 const STATIC_FORWARDING: u16 = 0x40 | 0x80;
 
-/// From which ports a tunnel sends, by a hash of each flow (RFC 7348, 5): enough to spread flows over queues and paths. Both nodes track
-/// each port as a connection, so that with the kernel's own 28,000 a few busy peers fill their tables. Not to track them would fail
-/// where a firewall lets only new connections in.
+/// The source ports of a tunnel, chosen by a hash of each flow (RFC 7348, 5): enough to spread flows over queues and
+/// paths. Both nodes track each port as a connection, so with the kernel's default 28,000 a few busy peers fill their
+/// conntrack tables. Disabling tracking would fail where a firewall admits only new connections.
 const TUNNEL_PORTS: Range<u16> = 49152..49280;
 
 /// A routing socket. It belongs for ever to the namespace it was opened in, and may be used from any thread
@@ -84,13 +84,13 @@ impl RouteSocket {
         self.within(request)?.map_err(refusal)
     }
 
-    /// What the kernel answers with one message, which may never come: what cannot be decoded is dropped on the way.
+    /// Awaits a response with a timeout. It may never come, as undecodable messages are dropped.
     fn within<T>(&self, answer: impl Future<Output = T>) -> io::Result<T> {
         self.sent.set(self.sent.get() + 1);
         self.runtime.block_on(async { tokio::time::timeout(ANSWER, answer).await }).map_err(io::Error::from)
     }
 
-    /// All objects of the kind that `question` asks for, as `part` takes them out of the answers.
+    /// Dumps all objects of the kind that `question` requests; `part` extracts each from its message.
     pub(super) fn list<T>(&self, question: &Packet, part: impl Fn(Packet) -> Option<T>) -> io::Result<Vec<T>> {
         for _ in 0..DUMP_ATTEMPTS {
             let mut request = NetlinkMessage::from(question.clone());
@@ -298,7 +298,7 @@ fn parse_info(link: &mut KernelLink, info: LinkInfo) {
             link.shut = port.iter().any(|value| {
                 matches!(
                     value,
-                    // The other states are those of spanning trees, which somebody may want on his bridge.
+                    // The other states belong to spanning tree, which an administrator may have enabled on the bridge.
                     InfoBridgePort::State(BridgePortState::Disabled)
                         | InfoBridgePort::Learning(false)
                         | InfoBridgePort::UnicastFlood(false)
@@ -414,7 +414,7 @@ pub(crate) fn set_port(socket: &RouteSocket, index: u32, isolated: bool, hairpin
     socket.request(socket.handle.link().set_port(message).execute())
 }
 
-/// Has a bridge use one of its ports as it does a new one.
+/// Resets a bridge port to its defaults: forwarding, learning and flooding.
 pub(crate) fn open_port(socket: &RouteSocket, index: u32) -> io::Result<()> {
     let port = LinkBridgePort::new(index).learning(true).flood(true).bcast_flood(true).mcast_flood(true);
     match socket.request(socket.handle.link().set_port(port.state(BridgePortState::Forwarding).build()).execute()) {
@@ -437,7 +437,7 @@ pub(crate) fn addresses(socket: &RouteSocket, family: Family) -> io::Result<Vec<
     })
 }
 
-/// The addresses of a link that somebody gave it for good, and that count beyond it.
+/// A link's permanent addresses of global scope.
 pub(crate) fn lasting_addresses(socket: &RouteSocket, index: u32) -> io::Result<Vec<IpNet>> {
     let lasts = |header: &AddressHeader| {
         header.flags.contains(AddressHeaderFlags::Permanent) && header.scope == AddressScope::Universe
@@ -455,7 +455,7 @@ fn list_addresses<T>(
 ) -> io::Result<Vec<T>> {
     let parse = |packet| {
         let Packet::NewAddress(message) = packet else { return None };
-        // Only IPv4 has both: there, the other is the far end of a link between two.
+        // Only IPv4 has both attributes; there `Address` is the peer of a point-to-point link.
         let address = |attribute: &AddressAttribute| match (family, attribute) {
             (Family::Ipv4, AddressAttribute::Local(address)) | (Family::Ipv6, AddressAttribute::Address(address)) => {
                 Some(*address)
@@ -482,7 +482,8 @@ pub(super) fn address_family(family: Family) -> AddressFamily {
 pub(crate) fn add_address(socket: &RouteSocket, index: u32, address: IpNet) -> io::Result<()> {
     let mut request = socket.handle.address().add(index, address.addr(), address.prefix_len());
     if address.addr().is_ipv6() {
-        // All of ours are given out once. Looking for others that have it takes a second, in which it cannot be used.
+        // skep's addresses are unique. Duplicate address detection takes a second, during which the address is
+        // unusable.
         request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
     }
     socket.request(request.execute())
@@ -503,7 +504,7 @@ pub(crate) fn routes(socket: &RouteSocket, family: Family) -> io::Result<Vec<Ker
     all_routes(socket, family, |message| parse_route(message, family))
 }
 
-/// What there is to say of the routes of every table.
+/// Dumps the routes of all tables, mapped through `say`.
 pub(super) fn all_routes<T>(
     socket: &RouteSocket,
     family: Family,
@@ -628,7 +629,7 @@ fn entries(socket: &RouteSocket, family: AddressFamily, link: u32) -> io::Result
                 NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) => {
                     address = <[u8; 4]>::try_from(octets).ok().map(IpAddr::from);
                 }
-                // Only told where they are not the link's own: then it is not the entry that was set.
+                // These are reported only if they differ from the link's own, so this is not an entry that skep set.
                 NeighbourAttribute::Vni(_) | NeighbourAttribute::Port(_) => return None,
                 NeighbourAttribute::LinkLayerAddress(octets) => mac = octets.try_into().ok(),
                 _ => {}
@@ -677,7 +678,7 @@ pub(crate) fn change_forwarding(
     change_entry(socket, set, header, node.into(), mac)
 }
 
-/// An entry of a bridge that it has not learned, and will not forget.
+/// A static or permanent entry of a bridge's forwarding database (FDB).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FixedEntry {
     pub(crate) bridge: u32,

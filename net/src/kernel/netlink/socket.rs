@@ -23,9 +23,10 @@ const NLMSGERR_ATTR_MSG: u16 = 1;
 const NLM_F_CAPPED: u16 = 0x100;
 const NLM_F_ACK_TLVS: u16 = 0x200;
 
-/// How often a dump that the kernel changed under is read again.
+/// How often a dump is attempted if concurrent changes interrupt it.
 pub(super) const DUMP_ATTEMPTS: usize = 8;
-/// The kernel answers at once. Whoever waits for one that does not come holds the lock that every container's start needs.
+/// The response timeout. The kernel responds immediately, and a caller that waits holds the lock that every container
+/// start needs.
 pub(super) const ANSWER: Duration = Duration::from_secs(10);
 
 /// Which part of the kernel to talk to.
@@ -93,7 +94,7 @@ impl NetlinkSocket {
         Err(io::Error::from(io::ErrorKind::Interrupted))
     }
 
-    /// Shows each of all objects of a kind, of which there may be too many to hold. What changes meanwhile may be missed.
+    /// Streams a dump to `each`, for dumps too large to hold. Concurrent changes may be missed.
     pub(crate) fn scan(&self, mut message: Message, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_DUMP);
         self.exchange(message, |_, payload| each(payload))
@@ -178,7 +179,7 @@ impl NetlinkSocket {
     }
 }
 
-/// A socket in the namespace of the calling thread that hears the groups whose bits are set.
+/// A socket in the calling thread's namespace, subscribed to the multicast groups whose bits are set.
 pub(super) fn bound(protocol: Protocol, groups: u32) -> io::Result<OwnedFd> {
     let number = match protocol {
         Protocol::Route => nix::libc::NETLINK_ROUTE,
@@ -186,7 +187,7 @@ pub(super) fn bound(protocol: Protocol, groups: u32) -> io::Result<OwnedFd> {
         Protocol::Generic => nix::libc::NETLINK_GENERIC,
         Protocol::Xfrm => nix::libc::NETLINK_XFRM,
     };
-    // Which closes it in other programs; nix knows no protocol of IPsec.
+    // socket2 sets close-on-exec; nix has no constant for the XFRM protocol.
     let opened =
         Socket::new(Domain::from(nix::libc::AF_NETLINK), Type::from(nix::libc::SOCK_RAW), Some(number.into()))?;
     let descriptor = OwnedFd::from(opened);

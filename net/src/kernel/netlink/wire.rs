@@ -1,4 +1,4 @@
-//! Netlink messages and attributes, octet for octet (linux/netlink.h).
+//! Encodes and parses netlink messages and attributes (linux/netlink.h).
 //!
 //! Used by everything that talks netlink. Invariant: lengths and alignment are right by
 //! construction, and parsing never reads beyond what was received.
@@ -36,7 +36,7 @@ impl Message {
         message
     }
 
-    /// The same about another address family, which the family's header begins with.
+    /// Sets the address family, the first byte of the family header.
     pub(crate) fn about(mut self, address_family: u8) -> Self {
         if let Some(octet) = self.octets.get_mut(HEADER_LENGTH) {
             *octet = address_family;

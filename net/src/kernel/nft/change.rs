@@ -1,8 +1,8 @@
-//! Changing what differs between two states of our table, and nothing else: counters go on counting, and the cost is that of
-//! the change, however many services there are.
+//! Incremental updates of skep's nftables table: only differences are sent, so counters keep counting and the cost
+//! depends on the change, not on the number of services.
 //!
-//! Used by apply where it is known what the table holds. One transaction, as everywhere: a packet meets the old rules or the new
-//! ones. Each lookup goes by the elements as they are at its own moment, though, for which plans provide.
+//! Used by apply when the table's content is known. It is one transaction, so a packet sees either the old rules or the
+//! new ones. Each lookup uses the elements current at that moment, though, which plans allow for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use crate::kernel::netlink::{Message, NetlinkSocket};
 use crate::model::names::TABLE;
 use crate::model::ruleset::{Chain, Map, Ruleset, Value};
 
-/// Has `new` take the place of `old` in the table that has this digest, of which they may be excerpts. False where the table has
-/// to be replaced: the kernel has refused, or something differs that cannot be changed.
+/// Replaces `old` with `new` in the table with this digest; both may be excerpts of it. False if the whole table must
+/// be replaced: the kernel rejected the change, or a difference cannot be applied incrementally.
 pub(crate) fn change(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &Ruleset) -> bool {
     let Some(messages) = messages(digest, old, new) else { return false };
     let (begin, end) = encode::brackets();
@@ -21,7 +21,7 @@ pub(crate) fn change(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &R
     match socket.batch(begin, messages, end) {
         Ok(()) => true,
         Err(failure) => {
-            tracing::debug!(error = %failure.source, message = failure.index, "the table is replaced instead");
+            tracing::debug!(error = %failure.source, message = failure.index, "incremental update failed; replacing the table");
             false
         }
     }
@@ -57,7 +57,7 @@ fn messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
     let (old_time_outs, new_time_outs) = (old.time_outs(), new.time_outs());
     let come = new_time_outs.difference(&old_time_outs);
     let mut messages: Vec<Message> = come.map(|time_out| encode::add_time_out(TABLE, new.layer, *time_out)).collect();
-    // Whatever is removed makes who closes his socket wait for the kernel: containers that come only add elements.
+    // Any removal makes closing the socket wait for the kernel, so starting containers only add elements.
     if old_digest != new_digest {
         messages.push(encode::add_chain(TABLE, &new_digest));
     }
@@ -68,7 +68,7 @@ fn messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
             None => messages.push(encode::add_map(TABLE, map, *id)),
         }
     }
-    // Those that others lead to come first.
+    // Jump targets come first.
     for chain in &new.chains {
         let own = new_maps.own(chain);
         messages.push(match old_chains.get(chain.name.as_str()) {

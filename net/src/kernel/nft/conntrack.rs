@@ -1,8 +1,7 @@
-//! Tracked connections (linux/netfilter/nfnetlink_conntrack.h): forgetting those that lead nowhere.
+//! Deletes stale conntrack entries (linux/netfilter/nfnetlink_conntrack.h).
 //!
-//! Used after a change, since a connection keeps the translation it began with: without this, one
-//! to a backend that is gone would hang instead of being refused, and UDP would go astray for as
-//! long as somebody sends.
+//! Used after a change, since a connection keeps its original translation: otherwise a connection to a removed backend
+//! would hang instead of being refused, and UDP would be misdirected for as long as the client sends.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -45,21 +44,21 @@ const AF_UNSPEC: u8 = 0;
 const AF_INET: u8 = 2;
 const HEADER: usize = 4;
 
-/// What a connection is told by.
+/// The fields of a conntrack entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Connection {
     pub(crate) protocol: u8,
-    /// Who has begun it.
+    /// The original source.
     pub(crate) source: IpAddr,
-    /// As whom he appears, after translation.
+    /// The source after NAT.
     pub(crate) answered_to: IpAddr,
     /// Where it was addressed.
     pub(crate) destination: IpAddr,
     pub(crate) destination_port: u16,
-    /// Who answers it, after translation.
+    /// The destination after NAT.
     pub(crate) answered_by: IpAddr,
     pub(crate) answered_at_port: u16,
-    /// Whether he has.
+    /// Whether a reply was seen.
     pub(crate) is_answered: bool,
 }
 
@@ -68,20 +67,20 @@ impl Connection {
         self.protocol == PortProtocol::Udp.number()
     }
 
-    /// Whether it leads to another address than it was addressed to.
+    /// Whether the destination address was translated.
     pub(crate) fn is_led_on(&self) -> bool {
         self.destination != self.answered_by
     }
 }
 
-/// Forgets the connections for which this holds. Returns how many they were. Where it holds for none but those `answered_by` one
-/// address, the kernel tells of no others (from Linux 5.8 on), which takes a small part of the time.
+/// Deletes the entries for which `is_stale` holds, and returns their number. If all of them have the reply source
+/// `answered_by`, the kernel filters the dump (since Linux 5.8), which is much faster.
 pub(crate) fn forget(
     socket: &NetlinkSocket,
     answered_by: Option<Ipv4Addr>,
     is_stale: impl Fn(&Connection) -> bool,
 ) -> io::Result<usize> {
-    // The kernel looks through one table for all namespaces, for ten milliseconds where that is empty.
+    // A dump scans one table for all namespaces, which takes ten milliseconds even when it is empty.
     if count(socket) == Some(0) {
         return Ok(0);
     }
@@ -116,7 +115,7 @@ pub(crate) fn forget(
     Ok(forgotten)
 }
 
-/// Asks for the connections that one address answers. Not of IPv6, whose addresses many kernels compare the wrong way round.
+/// A dump request filtered by reply source. IPv4 only: many kernels invert the comparison for IPv6.
 fn only(answered_by: Ipv4Addr) -> Message {
     let mut request = message(IPCTNL_MSG_CT_GET, AF_INET);
     request.nest(CTA_TUPLE_REPLY, |tuple| {
@@ -152,7 +151,7 @@ fn port(tuple: Attributes<'_>, which: u16) -> Option<u16> {
     tuple.get(CTA_TUPLE_PROTO)?.nested().get(which)?.payload.try_into().ok().map(u16::from_be_bytes)
 }
 
-/// Whether both sides have closed it, as they have nearly all of a busy server's. Whoever takes its ports again begins another.
+/// Whether it is in TIME_WAIT, as nearly all of a busy server's are. Reusing its ports starts a new connection.
 fn has_ended(attributes: Attributes<'_>) -> bool {
     let tcp = attributes.get(CTA_PROTOINFO).and_then(|info| info.nested().get(CTA_PROTOINFO_TCP));
     tcp.and_then(|tcp| tcp.nested().get(CTA_PROTOINFO_TCP_STATE)).is_some_and(|state| state.payload == [TIME_WAIT])

@@ -1,4 +1,4 @@
-//! nftables messages and expressions, octet for octet (linux/netfilter/nf_tables.h).
+//! Encodes nftables messages and expressions (linux/netfilter/nf_tables.h).
 //!
 //! Used by `table` and `foreign`. Invariant: only what `ruleset` can say is written, in the form
 //! that kernels from 4.18 on take.
@@ -51,8 +51,8 @@ pub(super) const NFTA_RULE_CHAIN: u16 = 2;
 pub(super) const NFTA_RULE_HANDLE: u16 = 3;
 pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;
 pub(super) const NFTA_RULE_USERDATA: u16 = 7;
-/// What each rule of our tables carries, in the form of the nft tool's notes (kind, length, content), which shows only those of
-/// kinds that it knows. A rule that somebody puts in the place of ours has none.
+/// The userdata of every rule in skep's tables, in the nft tool's format (type, length, content) with a type that the
+/// tool does not show. A rule substituted by another program lacks it.
 pub(super) const OURS: [u8; 6] = *b"s\x04skep";
 const NFTA_LIST_ELEM: u16 = 1;
 pub(super) const NFTA_EXPR_NAME: u16 = 1;
@@ -98,7 +98,7 @@ const NFT_DATA_VERDICT_TYPE: u32 = 0xffff_ff00;
 /// `NFT_REG32_00`: word n is register 8 + n.
 const FIRST_WORD: u32 = 8;
 
-/// What netfilter calls a layer.
+/// The `NFPROTO_*` family of a layer.
 pub(super) fn number(layer: Layer) -> u8 {
     match layer {
         Layer::Packets(Family::Ipv4) => NFPROTO_IPV4,
@@ -123,7 +123,7 @@ pub(super) fn message_of_family(kind: u16, family: u8) -> Message {
     Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, 0, &[family, 0, 0, 0])
 }
 
-/// The brackets of a transaction.
+/// The begin and end messages of a transaction.
 pub(super) fn brackets() -> (Message, Message) {
     let subsystem = NFNL_SUBSYS_NFTABLES.to_be_bytes();
     let header = [0, 0, subsystem[0], subsystem[1]];
@@ -180,7 +180,7 @@ pub(super) fn remove_map(table: &str, name: &str) -> Message {
     request
 }
 
-/// The object that rules name to set a time-out.
+/// Adds the `ct timeout` object that rules reference.
 pub(super) fn add_time_out(table: &str, layer: Layer, time_out: TimeOut) -> Message {
     let states = match time_out.protocol {
         PortProtocol::Tcp => TCP_STATES,

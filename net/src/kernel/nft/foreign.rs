@@ -1,7 +1,8 @@
-//! Other programs' firewalls: a FORWARD policy of drop that our own table cannot overrule.
+//! Coexistence with other programs' firewalls: adds accept rules to an iptables-nft FORWARD chain whose DROP policy
+//! skep's own table cannot override.
 //!
-//! Used by apply and by `diagnose`. Invariant: in a table of somebody else only rules that carry our
-//! tag are added or removed.
+//! Used by apply and by `diagnose`. Invariant: in another program's table, only rules with skep's tag are added or
+//! removed.
 
 use std::io;
 
@@ -73,7 +74,7 @@ pub(crate) fn is_forward_chain(barrier: &Barrier) -> bool {
     [Family::Ipv4, Family::Ipv6].iter().any(|family| barrier.is(*family, TABLE, CHAIN))
 }
 
-/// Brings our tagged rules to let exactly these links' traffic through.
+/// Reconciles the tagged rules so that they accept the traffic of exactly these links.
 pub(crate) fn let_through(socket: &NetlinkSocket, family: Family, links: &[String]) -> io::Result<()> {
     let chain = forward_chain(socket, family)?;
     let wanted: Vec<String> = if chain.drops {
@@ -106,7 +107,7 @@ pub(crate) fn let_through(socket: &NetlinkSocket, family: Family, links: &[Strin
     socket.batch(begin, messages, end).map_err(|failure| failure.source)
 }
 
-/// The links that no rule of a table for both families names; none where there is no such table.
+/// The links that no rule of this `inet` table mentions; empty if the table does not exist.
 pub(crate) fn unnamed<'a>(socket: &NetlinkSocket, table: &str, links: &'a [String]) -> io::Result<Vec<&'a str>> {
     let mut request = encode::message_of_family(encode::NFT_MSG_GETTABLE, INET);
     request.string(NFTA_TABLE_NAME, table);

@@ -1,4 +1,4 @@
-//! Chains of other programs that keep back what is forwarded, of every family.
+//! Finds other programs' nftables chains, of any family, that drop forwarded traffic by default.
 //!
 //! Used by `foreign` and `diagnose`. What our own table accepts still has to pass every other chain of the hook.
 
@@ -19,7 +19,7 @@ const NFTA_IMMEDIATE_DATA: u16 = 2;
 const NFTA_TARGET_NAME: u16 = 1;
 const FAMILIES: [(u8, &str); 4] = [(1, "inet"), (2, "ip"), (7, "bridge"), (10, "ip6")];
 
-/// A base chain on the forward hook that ends what it does not let through.
+/// A base chain on the forward hook that drops or rejects whatever it does not explicitly accept.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Barrier {
     pub(crate) family: &'static str,
@@ -63,7 +63,7 @@ fn last_rule_ends_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &s
     request.string(NFTA_RULE_TABLE, table);
     request.string(NFTA_RULE_CHAIN, chain);
     let rules = socket.dump(request)?;
-    // Kernels that ignore what was asked for tell of every chain.
+    // Some kernels ignore the filter and dump every chain.
     let last = rules.iter().map(|payload| Attributes::after(payload, HEADER)).rfind(|attributes| {
         let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string() == wanted);
         is(NFTA_RULE_TABLE, table) && is(NFTA_RULE_CHAIN, chain)
@@ -71,7 +71,7 @@ fn last_rule_ends_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &s
     Ok(last.is_some_and(|rule| ends_all(rule).unwrap_or(false)))
 }
 
-/// Whether a rule does nothing but count and end: no packet is exempt.
+/// Whether a rule drops or rejects unconditionally, apart from counting and logging.
 fn ends_all(rule: Attributes<'_>) -> Option<bool> {
     let mut ends = false;
     for element in rule.get(NFTA_RULE_EXPRESSIONS)?.nested() {

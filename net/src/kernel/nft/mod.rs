@@ -1,8 +1,9 @@
-//! nftables by netlink: our table, changed in one transaction.
+//! nftables over netlink: manages skep's table, with one transaction per change.
 //!
-//! `ruleset` are the types plans are made of, `encode` turns them into messages, `table` reads and
-//! replaces tables, `change` changes what of one differs, `claims` are what frames say of their senders, `conntrack` forgets
-//! connections, `barrier` finds other programs' chains that stand in the way, and `foreign` gets past the one where that can be done.
+//! `ruleset` has the types that plans are made of, `encode` turns them into messages, `table` reads and replaces
+//! tables, `change` updates them incrementally, `claims` matches source addresses for anti-spoofing, `conntrack`
+//! deletes stale connections, `barrier` finds other programs' chains that block forwarding, and `foreign` adds accept
+//! rules to the one where that is possible.
 
 pub(crate) mod change;
 pub(crate) mod conntrack;

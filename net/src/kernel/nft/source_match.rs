@@ -1,6 +1,6 @@
-//! What a frame says of who has sent it.
+//! nftables matches on the source addresses that a frame carries, for anti-spoofing.
 //!
-//! Used by plan, for the rules that hold senders to it.
+//! Used by plan, for the rules that restrict senders to their own addresses.
 
 use crate::model::Family;
 use crate::model::ruleset::{
@@ -16,7 +16,7 @@ const ETHERTYPES_TAGGED: [u16; 2] = [0x8100, 0x88a8];
 /// Type of a neighbour advertisement (RFC 4861, section 4.4).
 const ADVERTISEMENT: u8 = 136;
 
-/// An address of its own that a frame names.
+/// A field in which a frame states its sender's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Claim {
     /// The source of an IPv4 packet.
@@ -25,14 +25,14 @@ pub(crate) enum Claim {
     Arp,
     /// The source of an IPv6 packet.
     Ipv6,
-    /// What a neighbour advertisement answers for.
+    /// The target address of a neighbour advertisement.
     Advertisement,
     /// The source of the frame itself.
     Mac,
 }
 
 impl Claim {
-    /// Matches the frames that make it.
+    /// Matches the frames that have this field.
     pub(crate) fn is_made(self) -> Rule {
         match self {
             Self::Ipv4 => carries(ETHERTYPE_IPV4),
@@ -68,7 +68,8 @@ impl Claim {
     }
 }
 
-/// Each matches frames with two tags. Their claims are not where rules look, and who gets them takes off all tags that name no VLAN.
+/// Rules that match double-tagged frames. Their addresses are not at the offsets that rules check, and a receiver
+/// strips all tags that name no VLAN.
 pub(crate) fn hidden() -> impl Iterator<Item = Rule> {
     let behind = |outer| ETHERTYPES_TAGGED.map(|inner| rule([has_type(outer, 0), has_type(inner, 1)]));
     ETHERTYPES_TAGGED.into_iter().flat_map(behind)
@@ -79,14 +80,14 @@ pub(crate) fn plain_ipv4() -> Rule {
     has_type(ETHERTYPE_IPV4, 0)
 }
 
-/// Matches frames with a tag, and all others but those of IPv4, of ARP, and of IPv6 where that counts.
+/// Matches tagged frames, and all others except IPv4, ARP and, if `with_ipv6`, IPv6.
 pub(crate) fn unusual(with_ipv6: bool) -> Rule {
     let usual = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
     let differs = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
     usual.flat_map(|kind| [payload(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
 }
 
-/// What the frame's own header says behind so many tags. The protocol that the kernel tells is that behind one of them, or two.
+/// Matches the EtherType after this many VLAN tags. The kernel's `meta protocol` is the type after one or two tags.
 fn has_type(kind: u16, tags: u32) -> Rule {
     vec![payload(LINK_HEADER, 12 + 4 * tags, 2, 0), equals(&kind.to_be_bytes())]
 }

@@ -1,9 +1,8 @@
-//! Reading and replacing our table.
+//! Reads, fingerprints and replaces skep's nftables table.
 //!
-//! Used by observe and apply. Invariants: the table is replaced in one transaction, so no packet
-//! ever meets half of it; what it holds is told from the digest in the name of its one empty chain,
-//! the number of its rules, the mark that each of ours has, and what its maps hold, so that a table flushed or altered by others
-//! is seen as changed.
+//! Used by observe and apply. Invariants: the table is replaced in one transaction, so no packet sees half of it; its
+//! content is identified by the digest in the name of its one empty chain, the number of its rules, the tag on each
+//! rule and the elements of its maps, so that external flushes and edits are detected.
 
 use crate::model::ruleset::Fingerprint;
 use std::io;
@@ -49,7 +48,7 @@ pub(crate) fn fingerprint(
     request.string(NFTA_RULE_TABLE, TABLE);
     let rules = socket.dump(request.about(family))?;
     let rules = within_ours(&rules, NFTA_RULE_TABLE);
-    // Ours let through what no rule of theirs is about.
+    // skep's chains have the policy accept.
     let lets_through =
         |chain: &Attributes<'_>| chain.get(NFTA_CHAIN_POLICY).is_none_or(|policy| policy.u32_be() == Some(NF_ACCEPT));
     let is_ours = |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OURS);
@@ -64,7 +63,7 @@ pub(crate) fn fingerprint(
     Ok(Some(Fingerprint { digest, rules: rules.len(), elements }))
 }
 
-/// The digest that our table goes by, whatever others have done to it; `None` where there is none.
+/// The digest recorded in the table, regardless of external changes; `None` if there is none.
 pub(crate) fn digest(socket: &NetlinkSocket, layer: Layer) -> io::Result<Option<u64>> {
     Ok(within_ours(&chains(socket, encode::number(layer))?, NFTA_CHAIN_TABLE).iter().find_map(digest_in))
 }
@@ -78,13 +77,13 @@ fn digest_in(chain: &Attributes<'_>) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix(DIGEST_PREFIX)?, 16).ok()
 }
 
-/// What of a dump is in our table, which the attribute `of_table` names: the kernel may tell of all.
+/// Filters a dump to skep's table by the attribute `of_table`, as the kernel may dump all tables.
 fn within_ours(payloads: &[Vec<u8>], of_table: u16) -> Vec<Attributes<'_>> {
     let all = payloads.iter().map(|payload| Attributes::after(payload, HEADER));
     all.filter(|attributes| attributes.get(of_table).is_some_and(|table| table.string() == TABLE)).collect()
 }
 
-/// What a map holds; 0 for one that is not there.
+/// The digest of a map's elements; 0 if the map does not exist.
 fn elements_of(socket: &NetlinkSocket, family: u8, map: &str) -> io::Result<u64> {
     let answers = match socket.dump(encode::list_elements(TABLE, map).about(family)) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(0),
@@ -103,7 +102,7 @@ pub(crate) fn has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str) -> io
     Ok(!within_ours(&rules, NFTA_RULE_TABLE).is_empty())
 }
 
-/// A number that changes with every transaction in the socket's namespace, whoever's tables it is about.
+/// The ruleset generation, which changes with every transaction on any table in the socket's namespace.
 pub(crate) fn generation(socket: &NetlinkSocket) -> Option<u32> {
     const NFT_MSG_GETGEN: u16 = 16;
     const NFTA_GEN_ID: u16 = 1;

@@ -1,4 +1,4 @@
-//! What differs, in words: each operation says what is not as it should be.
+//! `Display` for operations: describes the drift that each one would repair.
 
 use std::fmt;
 
@@ -12,9 +12,9 @@ impl fmt::Display for Op {
             Self::RemoveNamespace { .. } => write!(f, "{place} is left over"),
             Self::AddLink { name, .. } => write!(f, "link {name} is missing in {place}"),
             Self::RemoveLink { link, .. } => {
-                write!(f, "link {link} in {place} should not be there, or not be as it is")
+                write!(f, "link {link} in {place} is unexpected or of the wrong kind")
             }
-            Self::ChangeLink { name, .. } => write!(f, "link {name} in {place} has other settings"),
+            Self::ChangeLink { name, .. } => write!(f, "link {name} in {place} has wrong settings"),
             Self::RaiseLink { link, up, .. } => {
                 write!(f, "link {link} in {place} is {}", if *up { "down" } else { "up" })
             }
@@ -29,10 +29,10 @@ impl fmt::Display for Op {
                 write!(f, "neighbour {address} is left over on {link} in {place}")
             }
             Self::SetForwarding { link, mac, node, .. } => {
-                write!(f, "the way to {mac} by node {node} is missing on {link} in {place}")
+                write!(f, "the forwarding entry for {mac} via node {node} is missing on {link} in {place}")
             }
             Self::RemoveForwarding { link, mac, node, .. } => {
-                write!(f, "the way to {mac} by node {node} is left over on {link} in {place}")
+                write!(f, "the forwarding entry for {mac} via node {node} is left over on {link} in {place}")
             }
             Self::AddRoute { route, .. } => {
                 write!(f, "the route to {} over {} is missing in {place}", route.destination, route.link)
@@ -40,13 +40,13 @@ impl fmt::Display for Op {
             Self::RestoreSubnet { link, address, .. } => {
                 write!(f, "the route to {} over {link} is missing in {place}", address.trunc())
             }
-            Self::OpenPort { link, .. } => write!(f, "link {link} in {place} is kept from frames by its bridge"),
-            Self::Unpin { link, mac, .. } => write!(f, "frames for {mac} are led to {link} in {place}, wherever it is"),
+            Self::OpenPort { link, .. } => write!(f, "link {link} in {place} is blocked by its bridge"),
+            Self::Unpin { link, mac, .. } => write!(f, "a bridge entry pins {mac} to {link} in {place}"),
             Self::RemoveRoute { route, .. } => {
                 write!(f, "the route to {} over {} is left over in {place}", route.destination, route.link)
             }
-            Self::AddWayBack { way, .. } => write!(f, "the way back to {} is missing in {place}", way.entry),
-            Self::RemoveWayBack { way, .. } => write!(f, "the way back to {} is left over in {place}", way.entry),
+            Self::AddWayBack { way, .. } => write!(f, "the return route to {} is missing in {place}", way.entry),
+            Self::RemoveWayBack { way, .. } => write!(f, "the return route to {} is left over in {place}", way.entry),
             Self::SetFirewall { .. } | Self::AmendFirewall { .. } => {
                 write!(f, "the rules in {place} are missing, or were changed")
             }
@@ -60,14 +60,18 @@ impl fmt::Display for Op {
             }
             Self::AddService { mark, .. } => write!(f, "virtual service {mark:#x} is missing in {place}"),
             Self::SetBalance { mark, .. } => {
-                write!(f, "virtual service {mark:#x} in {place} spreads connections another way")
+                write!(f, "virtual service {mark:#x} in {place} uses the wrong balancing method")
             }
             Self::RemoveService { mark, .. } => write!(f, "virtual service {mark:#x} is left over in {place}"),
             Self::SetBackend { mark, backend, .. } => {
-                write!(f, "virtual service {mark:#x} in {place} does not lead to {backend} as it should")
+                write!(
+                    f,
+                    "virtual service {mark:#x} in {place} lacks backend {backend}, or has it with the wrong \
+                         weight"
+                )
             }
             Self::RemoveBackend { mark, backend, .. } => {
-                write!(f, "virtual service {mark:#x} in {place} still leads to {backend}")
+                write!(f, "virtual service {mark:#x} in {place} still has backend {backend}")
             }
         }
     }

@@ -1,9 +1,8 @@
-//! From what is to what should be: the operations, in order. Pure.
+//! Computes the ordered operations that reconcile the observed network state with the desired plan. Does no I/O.
 //!
-//! Used by every change. Order: what carries traffic to things goes before the things, removals
-//! (and drains) before additions; namespaces first of what comes and last of what goes; rules are in place
-//! before a link comes up. Properties (tested): nothing to do when nothing differs; carrying the
-//! operations out reaches the plan.
+//! Used by every change. Order: whatever directs traffic to an object is removed before the object; removals (and
+//! drains) precede additions; namespaces are created first and removed last; rules are in place before a link comes up.
+//! Properties (tested): equal plans yield no operations; executing the operations reaches the plan.
 
 use crate::model::op::Op;
 use std::collections::BTreeMap;
@@ -12,7 +11,7 @@ use std::net::Ipv4Addr;
 use crate::model::intent::Balance;
 use crate::model::{Family, Layer, Link, LinkKind, Place, Plan, Space};
 
-/// What has to be done for `observed` to become `desired`.
+/// The operations that turn `observed` into `desired`.
 pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
     let mut ops = Vec::new();
     let nothing = Space::default();
@@ -64,7 +63,7 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
     ops
 }
 
-/// Whether the link has to be made anew.
+/// Whether the link has to be recreated.
 fn replaced(old: &Link, new: &Link) -> bool {
     old.kind != new.kind
 }
@@ -77,7 +76,7 @@ fn changed(old: &Link, new: &Link) -> bool {
         || old.port != new.port
 }
 
-/// Links of `old` that go, alone or to be made anew: what hangs on them goes by itself.
+/// Whether a link stays without being recreated. If it does not, the kernel removes what is attached to it.
 fn survives(name: &str, old: &Space, new: &Space) -> bool {
     match (old.links.get(name), new.links.get(name)) {
         (Some(old), Some(new)) => !replaced(old, new),
@@ -85,8 +84,8 @@ fn survives(name: &str, old: &Space, new: &Space) -> bool {
     }
 }
 
-/// Whether one of a service's backends goes on serving. Where none does, the old ones go, or drain, when the new ones are there:
-/// clients come all the while.
+/// Whether one of a service's backends continues to serve. If none does, the old ones are removed or drained only after
+/// the new ones are added, as clients keep arriving.
 fn stays_served(old: &BTreeMap<Ipv4Addr, u32>, new: &BTreeMap<Ipv4Addr, u32>) -> bool {
     new.iter().all(|(_, weight)| *weight == 0)
         || new.iter().any(|(backend, weight)| *weight > 0 && old.get(backend).is_some_and(|weight| *weight > 0))
@@ -127,8 +126,9 @@ fn remove_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
     ops.extend(Layer::ALL.into_iter().filter(gone).map(|layer| Op::RemoveFirewall { place: at(), layer }));
 }
 
-/// Rules of a namespace whose links stay: they may lead traffic away from what goes, and wait for nothing that comes.
-/// What they leave to IPVS has to be known there, or clients are refused whom rules have served until now.
+/// Updates the rules of a namespace whose links stay: they may steer traffic away from removed objects, and depend on
+/// no new ones. Services handed to IPVS must exist there first, or clients that the rules served so far would be
+/// refused.
 fn replace_rules(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
     set_services(place, old, new, |mark| service_comes_first(old, new, mark), ops);
     set_firewalls(place, old, new, |layer| rules_come_first(old, new, layer), ops);
@@ -154,7 +154,7 @@ fn service_comes_first(old: &Space, new: &Space, mark: u32) -> bool {
     !old.services.contains_key(&mark) && rules_come_first(old, new, Family::Ipv4.into())
 }
 
-/// Removes the backends that go, and lets those that drain end what they have.
+/// Removes deleted backends and sets draining ones to weight 0.
 fn part_with_backends(
     place: &Place,
     mark: u32,
@@ -172,12 +172,13 @@ fn part_with_backends(
     }
 }
 
-/// Whether it is the tunnel of an encrypted overlay, which must not outlast the rules that seal.
+/// Whether the link is the tunnel of an encrypted overlay, which must not outlive its encryption rules.
 fn is_sealed(link: &Link) -> bool {
     matches!(link.kind, LinkKind::Vxlan { sealed: true, .. })
 }
 
-/// Those of the chosen links that go. One end of a pair of veths takes the other along; that both are named is fine.
+/// Removes the chosen links that do not survive. Removing one end of a veth pair removes the other; listing both is
+/// harmless.
 fn remove_links(place: &Place, old: &Space, new: &Space, chosen: impl Fn(&Link) -> bool, ops: &mut Vec<Op>) {
     for (name, link) in &old.links {
         if chosen(link) && !survives(name, old, new) {
@@ -186,7 +187,8 @@ fn remove_links(place: &Place, old: &Space, new: &Space, chosen: impl Fn(&Link) 
     }
 }
 
-/// Settings of the namespace, which new links inherit, and what has to be sealed before a tunnel leads anywhere.
+/// Sets the namespace's sysctls, which new links inherit, and the encryption that must exist before a tunnel carries
+/// traffic.
 fn set_defaults(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
     let before = old.sealing.clone().unwrap_or_default();
     if let Some(sealing) = new.sealing.clone().filter(|sealing| !sealing.is_met_by(&before)) {
@@ -245,7 +247,7 @@ fn add_links(place: &Place, old: &Space, new: &Space, desired: &Plan, ops: &mut 
 fn add_content(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
     let at = || place.clone();
     let kept = |link: &String| survives(link, old, new);
-    // A link made anew brings its settings back to their defaults. Of them depends which addresses it may have.
+    // A recreated link has default sysctls, and they determine which addresses it may have.
     let differs = |name: &str, value: &String| {
         link_of(name, new).is_some_and(|link| !kept(link) || old.sysctls.get(name) != Some(value))
     };

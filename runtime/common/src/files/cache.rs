@@ -1,4 +1,5 @@
-//! What directories hold that one process reads again and again, and others write, too.
+//! A cache of values read from directories that other processes also write, invalidated by each directory's inode and
+//! ctime.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -83,7 +84,8 @@ impl<T> Default for Cache<T> {
 }
 
 impl<T> Cache<T> {
-    /// Goes on from what another process has [left](Self::leave) in a file, if nothing is kept yet: tells whether that was so.
+    /// Loads the cache that another process [saved](Self::leave) in a file, if this one is still empty. Returns whether
+    /// it was empty.
     pub fn take_over(&self, file: &Path) -> bool
     where
         T: DeserializeOwned,
@@ -104,8 +106,8 @@ impl<T> Cache<T> {
         true
     }
 
-    /// Leaves what is kept to the next process, in a file that a reboot takes along, unless all of it is there. That this fails
-    /// costs only the next one's time.
+    /// Saves the cache for the next process, in a file that does not survive a reboot, unless all of it is saved
+    /// already. A failure only costs the next process time.
     pub fn leave(&self, file: &Path)
     where
         T: Serialize,

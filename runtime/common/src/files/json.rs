@@ -1,4 +1,4 @@
-//! Values as JSON in files.
+//! Stores and loads values as JSON files.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -30,7 +30,7 @@ pub fn store_with_reserve<T: Serialize + ?Sized>(
     replace_with_reserve(path, &text(path, value)?, 0o600, durability)
 }
 
-/// As [`store`], unless the file says so already: whoever reads it when it changes has nothing to do then.
+/// As [`store`], unless the file already has this content, so that readers watching for changes have nothing to do.
 ///
 /// # Errors
 /// As [`store`].

@@ -1,8 +1,8 @@
-//! Locks on files, flock(2): the kernel gives them back when the last descriptor is closed, so a holder that is killed
-//! blocks nobody.
+//! File locks with flock(2). The kernel releases one when its last descriptor is closed, so a killed holder blocks no
+//! other process.
 //!
-//! Whoever removes something that holds a lock file unlinks it while holding the lock. So after each wait the name is
-//! looked at again: a lock on a file that has lost its name excludes nobody, and is never returned.
+//! A process that removes something containing a lock file unlinks it while holding the lock. So the path is checked
+//! again after each wait: a lock on an unlinked file excludes nothing, and is never returned.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -16,7 +16,7 @@ use nix::sys::stat::{major, minor};
 
 use super::FileError;
 
-/// How often a lock is asked for that is waited for with a patience: flock(2) itself knows no end.
+/// Poll interval when waiting for a lock with a timeout: flock(2) has none.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the list of locks is read for a holder: one is passed over where another before it is given back meanwhile.
 const LOOKS: usize = 5;
@@ -28,7 +28,7 @@ pub struct FileLock {
 }
 
 impl FileLock {
-    /// Takes the lock, making the file (mode 0600) if need be and waiting for whoever has it.
+    /// Takes the lock, creating the file (mode 0600) if needed and waiting for the current holder.
     ///
     /// # Errors
     /// The file cannot be opened, as where its directory is missing, or not be locked.
@@ -42,8 +42,8 @@ impl FileLock {
         }
     }
 
-    /// As [`FileLock::exclusive`], but each time that `patience` has passed it is looked whether whoever has the lock
-    /// `is_stuck`: `None` then.
+    /// As [`FileLock::exclusive`], but calls `is_stuck` each time `patience` elapses, and returns `None` if the holder
+    /// is stuck.
     ///
     /// # Errors
     /// As [`FileLock::exclusive`].
@@ -55,7 +55,7 @@ impl FileLock {
         if let Some(lock) = Self::attempt(path)? {
             return Ok(Some(lock));
         }
-        // Who waits in flock(2) is woken at once, and in turn: so a thread does, which may be left waiting there.
+        // Waiters in flock(2) are woken immediately and in order, so wait on a thread, which may be left blocked there.
         let (taken, outcome) = mpsc::channel();
         let wanted = path.to_owned();
         let wait = move || drop(taken.send(Self::exclusive(&wanted)));
@@ -79,8 +79,7 @@ impl FileLock {
         (0..LOOKS).find_map(|_| holder_of(&file, &fs::read_to_string("/proc/locks").ok()?))
     }
 
-    /// Takes the lock together with others who do so, waiting for whoever has it [alone](Self::exclusive). The file
-    /// is made (mode 0600) if need be.
+    /// Takes a shared lock, waiting for an [exclusive](Self::exclusive) holder. Creates the file (mode 0600) if needed.
     ///
     /// # Errors
     /// As [`FileLock::exclusive`].
@@ -95,7 +94,7 @@ impl FileLock {
         }
     }
 
-    /// Takes the lock unless somebody has it, making the file (mode 0600) if need be.
+    /// Takes the lock unless it is held, creating the file (mode 0600) if needed.
     ///
     /// # Errors
     /// As [`FileLock::exclusive`].
@@ -108,8 +107,8 @@ impl FileLock {
         }
     }
 
-    /// Takes the lock unless somebody has it. Where there is no such file, none is made: it might turn up in a
-    /// directory that is just being removed.
+    /// Takes the lock unless it is held. A missing file is not created: it might appear in a directory that is being
+    /// removed.
     ///
     /// # Errors
     /// As [`FileLock::exclusive`]; [`FileError::is_not_found`] where there is no such file.
@@ -168,7 +167,8 @@ impl AsFd for FileLock {
     }
 }
 
-/// Who has the file of that device and number, by proc_locks(5). Of those who wait, an arrow is before the kind.
+/// The holder of the lock on the file with that device and inode, from proc_locks(5). Waiters have an arrow before the
+/// lock type.
 fn holder_of(file: &str, locks: &str) -> Option<u32> {
     locks.lines().find_map(|line| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();

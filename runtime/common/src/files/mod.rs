@@ -1,4 +1,5 @@
-//! Files that survive a kill at any instruction: locked with flock(2), replaced by rename(2).
+//! Crash-safe files: locked with flock(2) and replaced atomically by rename(2), so they survive a kill at any
+//! instruction.
 //!
 //! Every command of a daemonless program is a concurrent writer, so all state goes through here. Invariants: a file is
 //! replaced, never edited; a temporary file has one fixed name beside its target, so that what a kill leaves is

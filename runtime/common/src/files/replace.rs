@@ -1,4 +1,4 @@
-//! Replacing a file, all or nothing.
+//! Atomic file replacement.
 //!
 //! Not `tempfile` or `atomic-write-file`: both choose a new name for each temporary file, so each kill would leave one
 //! more that nobody removes. Here it is one fixed name, guarded by a lock on itself.
@@ -36,8 +36,8 @@ pub fn replace(path: &Path, content: &[u8], mode: u32, durability: Durability) -
     replace_in_place(path, mode, durability, |file| write_whole(file, path, content))
 }
 
-/// As [`replace`], readable by its owner only and not safe from a power cut, but nobody is waited for: while another writer is
-/// at it, his content has to do.
+/// As [`replace`], owner-only and without fsync, but never waits: if another writer holds the lock, its content is used
+/// instead.
 pub(super) fn replace_if_free(path: &Path, content: &[u8]) -> Result<(), FileError> {
     match FileLock::attempt(&temporary_path(path))? {
         Some(guard) => {
@@ -60,9 +60,9 @@ fn write_whole(mut file: &File, path: &Path, content: &[u8]) -> Result<(), FileE
 
 /// As [`replace`], also while the disk is full: the temporary file stays, with room for the next content.
 ///
-/// For what has to be on record before anything can be removed, and for what happens once and has to be known later. The
-/// next content may be a block longer than this one. Should somebody else be quicker to take what the old content leaves,
-/// the room is missing until the next time.
+/// For records that must be written before anything can be removed, and for one-time events that must be known later.
+/// The next content may be one block longer than this one. If another process takes the space freed by the old content
+/// first, there is no reserve until the next write.
 ///
 /// # Errors
 /// As [`replace`].
@@ -75,7 +75,7 @@ pub fn replace_with_reserve(path: &Path, content: &[u8], mode: u32, durability: 
 /// Keeps room for the next content of a file that is replaced by [`replace_with_reserve`], where that will be longer: about so
 /// many bytes. On a full disk there is none.
 pub fn reserve(path: &Path, length: usize) {
-    // Whoever has the lock is writing the next content.
+    // If the lock is held, its holder is writing the next content.
     let (Ok(Some(next)), Ok(room)) = (FileLock::attempt(&temporary_path(path)), (length + BLOCK).try_into()) else {
         return;
     };
@@ -117,7 +117,7 @@ fn replace_in_place<E: From<FileError>>(
     replace_under(&guard, path, mode, durability, write)
 }
 
-/// The same for who has the lock on the temporary file.
+/// The same, for a caller that holds the lock on the temporary file.
 fn replace_under<E: From<FileError>>(
     guard: &FileLock,
     path: &Path,

@@ -1,4 +1,4 @@
-//! How much is in a directory that somebody else may be changing all the while.
+//! Measures the disk usage of a directory that another process may be changing concurrently.
 //!
 //! Called for what containers write to: their upper directories and volumes. A container may put a link, or a mount of
 //! its own, in the place of anything at any moment. So no path below the directory is ever handed to the kernel: each

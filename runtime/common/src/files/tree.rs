@@ -1,4 +1,4 @@
-//! Making and removing directories and files.
+//! Creates and removes directories and files.
 
 use std::fs;
 use std::io;
@@ -11,7 +11,7 @@ use nix::unistd::geteuid;
 use super::FileError;
 use super::replace::temporary_path;
 
-/// How often a directory is emptied into which somebody puts files.
+/// How many times removal is attempted while another process creates files in the directory.
 const REMOVAL_ATTEMPTS: u32 = 100;
 
 /// Makes a directory and its parents, for its owner only.
@@ -46,7 +46,7 @@ pub fn is_own(path: &Path) -> bool {
 
 /// Removes a directory tree; that it is gone already is fine.
 ///
-/// Whoever waits for a lock makes its file anew in a directory that is being emptied: it is emptied again.
+/// A process waiting for a lock recreates its file in a directory that is being emptied, so removal is retried.
 ///
 /// # Errors
 /// Something in it cannot be removed.

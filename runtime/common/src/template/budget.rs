@@ -1,5 +1,5 @@
-//! What a template may cost that somebody else has written. Every value that it makes or passes on goes through a function that
-//! counts it. No clock decides, so that all nodes come to the same end.
+//! Limits the cost of evaluating an untrusted template. Every value that it creates or passes on goes through a
+//! counting function. No clock is involved, so all nodes get the same result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,7 +25,7 @@ pub(super) fn check_depth(text: &str) -> Result<()> {
     let actions = text.split("{{").map(|action| action.trim_start_matches('-').trim_start());
     let others = actions.filter_map(|action| action.strip_prefix("else")).map(str::trim_start);
     if others.filter(|rest| rest.starts_with("if") || rest.starts_with("with")).count() > CHAINED_MAX {
-        return functions::fail(format!("it has more than {CHAINED_MAX} of else if and else with"));
+        return functions::fail(format!("it has more than {CHAINED_MAX} else if and else with clauses"));
     }
     Ok(())
 }
@@ -80,7 +80,7 @@ fn counted(expression: Expr) -> PipeNode {
     PipeNode { pos: command.pos, decl: Vec::new(), commands: vec![command], is_assign: false }
 }
 
-/// Gives a template so many bytes. The functions that can make much of little are stopped before they do.
+/// Gives a template a budget in bytes. Functions that can amplify their input are charged before they run.
 pub(super) fn add(template: Template, bytes: usize) -> Template {
     let spent = Arc::new(AtomicUsize::new(0));
     let spend = move |cost: usize| match cost <= bytes && spent.fetch_add(cost, Ordering::Relaxed) + cost <= bytes {

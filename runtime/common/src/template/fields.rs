@@ -1,5 +1,5 @@
-//! Fields and methods. Go looks them up in types; here each `.A.B` of a template becomes a call of a function that
-//! knows where it stands, for the library has no methods and no words for a field that is missing.
+//! Field and method lookup in templates. Go resolves these by type; here each `.A.B` is rewritten to a function call
+//! that knows its source position, because the library has no methods and no error for a missing field.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -229,7 +229,7 @@ impl Site {
     fn content(&self, encoded: &str) -> Result<Item> {
         match BASE64_STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()) {
             Some(text) => Ok(Item::String(text.into())),
-            None => self.fail("it is no text: json gives it as base64"),
+            None => self.fail("the data is not UTF-8 text: use json to get it as base64"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The functions docker adds to Go's, and those of Go's that ask for the type of a nil value.
+//! Template functions: those Docker adds to Go's, and Go built-ins that depend on the type of a nil value.
 
 use gotmpl::{Result, Template, TemplateError, Value as Item};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! What docker's client prints for these.
+//! Tests that templates give the same output as in Docker's client.
 #![allow(clippy::unwrap_used)]
 
 use super::*;

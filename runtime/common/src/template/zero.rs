@@ -1,4 +1,4 @@
-//! What docker's types hold where its JSON has nothing: the zero values of the fields that are left out when empty.
+//! Go zero values for the fields that Docker's JSON omits when empty.
 
 use gotmpl::Value as Item;
 

@@ -1,4 +1,4 @@
-//! What a container finds in `/dev` beside what is mounted there.
+//! Creates the device nodes and symbolic links in a container's `/dev`.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -52,9 +52,9 @@ pub(super) fn make(root: &Root, wanted: &[Node], in_user_namespace: bool) -> Res
             true => show(root, &node),
             false => make_node(root, &node),
         };
-        made.map_err(|error| setup_error(&format!("cannot make the device {}", node.path), error))?;
+        made.map_err(|error| setup_error(&format!("cannot create the device {}", node.path), error))?;
     }
-    link(root).map_err(|error| setup_error("cannot make the links in /dev", error))
+    link(root).map_err(|error| setup_error("cannot create the links in /dev", error))
 }
 
 fn make_node(root: &Root, node: &Node) -> io::Result<()> {

@@ -1,4 +1,5 @@
-//! The way into a bundle's container: what is opened on the host, and the process that joins and makes namespaces.
+//! Enters an OCI bundle's container: opens the required host resources, then joins and creates the namespaces in an
+//! intermediate process.
 
 use std::ffi::CString;
 use std::fs;
@@ -26,11 +27,11 @@ use crate::kernel::sys::mount_api;
 /// Time namespaces are younger than what nix knows.
 pub(crate) const CLONE_NEWTIME: CloneFlags = CloneFlags::from_bits_retain(libc::CLONE_NEWTIME);
 
-/// What has to be opened by somebody who has every right on the host.
+/// Resources that must be opened with full privileges on the host.
 pub(super) struct Entry {
     pub(super) cgroups: Paths,
     handles: Vec<OwnedFd>,
-    /// Namespaces that are there already, the user namespace last: whoever is in that may no more join what is the host's.
+    /// Existing namespaces to join, the user namespace last: a process in that one can no longer join the host's.
     joined: Vec<(CloneFlags, String, OwnedFd)>,
     /// The mount namespace in which the container ends up, if that is not its own.
     pub(super) mounts: Option<OwnedFd>,
@@ -46,7 +47,7 @@ impl Entry {
             opened.map_err(|error| file_error("open the namespace", path, error.into()))
         };
         let mut joined = Vec::new();
-        // The root is made in a new one all the same, where nobody sees it before it is whole.
+        // The root is still built in a new mount namespace, where it is invisible until complete.
         for namespace in bundle.namespaces.iter().filter(|namespace| namespace.kind != CloneFlags::CLONE_NEWNS) {
             if let Some(path) = &namespace.path {
                 joined.push((namespace.kind, namespace.name.clone(), opened(path)?));
@@ -109,7 +110,7 @@ pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd
     // Moving into another namespace is refused to a process that shares this with others.
     unshare(CloneFlags::CLONE_FS).map_err(failed("unshare".to_owned()))?;
     if bundle.namespace(CLONE_NEWTIME).is_some_and(|namespace| namespace.path.is_none()) {
-        unshare(CLONE_NEWTIME).map_err(failed("cannot make a time namespace".to_owned()))?;
+        unshare(CLONE_NEWTIME).map_err(failed("cannot create a time namespace".to_owned()))?;
         if !bundle.time_offsets.is_empty() {
             fs::write("/proc/self/timens_offsets", &bundle.time_offsets)
                 .map_err(|error| setup_error("cannot set the clocks of the time namespace", error))?;
@@ -122,10 +123,10 @@ pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd
     let later = CloneFlags::CLONE_NEWUSER | CLONE_NEWTIME;
     let new = bundle.namespaces.iter().filter(|namespace| namespace.path.is_none() && !later.contains(namespace.kind));
     let new = new.fold(CloneFlags::CLONE_NEWNS, |flags, namespace| flags | namespace.kind);
-    unshare(new).map_err(failed("cannot make the namespaces".to_owned()))?;
-    // Engines give the container all other networks, and leave this to whoever makes its namespace.
+    unshare(new).map_err(failed("cannot create the namespaces".to_owned()))?;
+    // Engines set up all other interfaces, and leave the loopback to the runtime that creates the namespace.
     if new.contains(CloneFlags::CLONE_NEWNET) {
-        sys::raise_loopback().map_err(|error| setup_error("cannot take the loopback into use", error))?;
+        sys::raise_loopback().map_err(|error| setup_error("cannot bring up the loopback interface", error))?;
     }
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
         Fork::Parent(pid) => {
@@ -145,8 +146,9 @@ fn enter_users(bundle: &Bundle, channel: &OwnedFd) -> Result<(), ProcessError> {
     let Some(users) = bundle.namespace(CloneFlags::CLONE_NEWUSER) else { return Ok(()) };
     if users.path.is_none() {
         unshare(CloneFlags::CLONE_NEWUSER)
-            .map_err(|error| setup_error("cannot make a user namespace", error.desc()))?;
-        ask(channel.as_fd(), Step::Users).map_err(|error| setup_error("the user namespace has got no ids", error))?;
+            .map_err(|error| setup_error("cannot create a user namespace", error.desc()))?;
+        ask(channel.as_fd(), Step::Users)
+            .map_err(|error| setup_error("the ID mappings of the user namespace were not written", error))?;
     }
     sys::set_user(0, 0, Some(&[])).map_err(|error| setup_error("cannot become root in the user namespace", error))
 }

@@ -1,4 +1,4 @@
-//! The first process of a bundle's container, from its first step in the container's namespaces to its program.
+//! The init process of an OCI bundle's container, from its setup in the new namespaces to the exec of its program.
 
 use std::ffi::CString;
 use std::io;
@@ -30,9 +30,9 @@ pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd
         Err(error) => return error,
     };
     if let Err(error) = ask(channel.as_fd(), Step::Ready) {
-        return setup_error("whoever makes the container is gone", error);
+        return setup_error("the process creating the container has exited", error);
     }
-    // From here on whoever starts the container is told, at the gate.
+    // From here on, errors go through the start barrier to the process that starts the container.
     let error = match start(bundle, gate, environment) {
         Ok(environment) => {
             gate.leave();
@@ -69,8 +69,9 @@ fn settle(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd) -> Res
         devices::make(&tree.root, &bundle.devices, bundle.namespace(CloneFlags::CLONE_NEWUSER).is_some())?;
     }
     make_working_directory(&tree.root, &bundle.plan.working_directory)
-        .map_err(|error| setup_error("cannot make the working directory", error))?;
-    ask(channel.as_fd(), Step::Mounted).map_err(|error| setup_error("whoever makes the container is gone", error))?;
+        .map_err(|error| setup_error("cannot create the working directory", error))?;
+    ask(channel.as_fd(), Step::Mounted)
+        .map_err(|error| setup_error("the process creating the container has exited", error))?;
     let state = bundle.state("created", getpid().as_raw());
     hooks::run("createContainer", bundle.hooks.create_container().as_ref(), &state, &Surroundings::default())?;
     tree::enter(bundle)?;
@@ -91,11 +92,11 @@ fn settle(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd) -> Res
 fn furnish(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) -> Result<Option<OwnedFd>, ProcessError> {
     if let Some(flags) = bundle.propagation {
         mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
-            .map_err(|error| setup_error("cannot change how mounts travel", error.desc()))?;
+            .map_err(|error| setup_error("cannot set the mount propagation", error.desc()))?;
     }
     bundle.sysctls.iter().try_for_each(|(name, value)| set_sysctl(name, value))?;
     let terminal = match bundle.plan.terminal {
-        true => Some(open_terminal(bundle, channel).map_err(|error| setup_error("cannot make a terminal", error))?),
+        true => Some(open_terminal(bundle, channel).map_err(|error| setup_error("cannot create a terminal", error))?),
         false => None,
     };
     read_only.iter().try_for_each(|path| tree::forbid_writing(path))?;
@@ -128,7 +129,7 @@ fn new_keyring(id: &str) -> Result<(), ProcessError> {
     match join_new_keyring(Some(&name)) {
         // A kernel without keys keeps none for the caller either.
         Err(error) if error.raw_os_error() != Some(libc::ENOSYS) => {
-            Err(setup_error("cannot make a session keyring", error))
+            Err(setup_error("cannot create a session keyring", error))
         }
         _ => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! The programs that a bundle wants to be run at certain moments. Each finds the container's state at its standard input.
+//! Runs OCI lifecycle hooks. Each gets the container's state on its standard input.
 
 use std::ffi::{CString, OsStr};
 use std::fs::File;
@@ -80,7 +80,7 @@ fn run_one(hook: &Hook, state: &State<'_>, surroundings: &Surroundings) -> io::R
         None => child.wait()?,
         Some(limit) => match end_within(&mut child, limit)? {
             Some(status) => status,
-            None => return Err(io::Error::other(format!("no end after {} seconds", limit.as_secs()))),
+            None => return Err(io::Error::other(format!("timed out after {} seconds", limit.as_secs()))),
         },
     };
     if status.success() {

@@ -1,5 +1,5 @@
-//! The caller's part in making a bundle's container: it gives out ids, runs the hooks of the host, and looks after the
-//! first process until that waits to be started.
+//! The parent's side of creating an OCI bundle's container: writes the ID mappings, runs the host's hooks, and
+//! supervises the init process until it waits to be started.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -66,8 +66,8 @@ fn system(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
-/// Makes everything but the cgroups, which have to be there. The caller has a single thread, and a program that nobody can
-/// write to by way of its processes.
+/// Creates everything but the cgroups, which must exist. The caller must be single-threaded, and its executable must
+/// not be writable through its processes.
 ///
 /// # Errors
 /// What the container's processes or the hooks say. Nothing runs then; the cgroups are left to the caller.
@@ -109,7 +109,7 @@ pub(crate) fn launch(bundle: &Bundle, gate: Gate, provided: Provided) -> Result<
     }
 }
 
-/// The last word of a process that was killed, as by want of memory.
+/// The error for an init process that died without a report, for example by an OOM kill.
 fn ended() -> KernelError {
     KernelError::Reported("the container's first process has ended before it was ready".to_owned())
 }

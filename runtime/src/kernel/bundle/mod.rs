@@ -1,5 +1,5 @@
-//! Containers as OCI bundles describe them: whoever wrote the bundle says which mounts, namespaces and hooks there are, and in
-//! which order. What confines a program is the same as for every other container: cgroups, the last mile, the filter.
+//! Runs containers from OCI bundles, which specify the mounts, namespaces and hooks and their order. Confinement is the
+//! same as for every other container: cgroups, the pre-exec setup and the seccomp filter.
 //!
 //! ```text
 //! caller ──fork─→ joins cgroups, joins and makes namespaces ──fork─→ first process: mounts, pivot, last mile, waits
@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //! - **The first process ends by itself** when its caller is killed before the container is on record.
-//! - **What a bundle asks for is done or refused**, by whoever makes a [`Bundle`] of it.
+//! - **Whatever a bundle requests is either applied or rejected**, by the code that builds a [`Bundle`] from it.
 
 pub(crate) mod devices;
 mod enter;
@@ -51,7 +51,7 @@ pub(crate) struct Bundle {
     pub(crate) rootfs: PathBuf,
     /// The container may not write to its root file system.
     pub(crate) read_only: bool,
-    /// How mounts travel between the host and the container; by default, into it.
+    /// Mount propagation between the host and the container; by default, into the container.
     pub(crate) propagation: Option<MsFlags>,
     /// Which namespaces are not the caller's.
     pub(crate) namespaces: Vec<Namespace>,

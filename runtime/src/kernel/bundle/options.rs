@@ -54,7 +54,7 @@ const BELOW: [(&str, u64, u64); 18] = [
     ("rsymfollow", 0, libc::MOUNT_ATTR_NOSYMFOLLOW),
 ];
 
-/// A mount's options, sorted by who has to do with them.
+/// A mount's options, grouped by how they are applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Options {
     /// A directory or file is bound: with all that is mounted below it, or without.
@@ -117,7 +117,7 @@ impl Options {
     }
 }
 
-/// The flags of a word for how mounts travel.
+/// The mount flags of a propagation option.
 pub(crate) fn propagation(word: &str) -> Option<MsFlags> {
     PROPAGATION.iter().find(|(name, _)| *name == word).map(|(_, flags)| *flags)
 }

@@ -1,4 +1,5 @@
-//! The gate at which the first process of a container waits until somebody starts it, and what comes back from behind it.
+//! The start barrier: a container's init process waits here between `create` and `start`, and reports the result of its
+//! exec.
 //!
 //! Two FIFOs, which the first process has open until its program runs, so that the kernel tells whether it waits: no file says
 //! so that a kill could leave behind. Reading and writing is all that the process does there, as its filter is loaded already.
@@ -27,7 +28,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Makes it in a directory. Whoever has a copy of it holds it shut.
+    /// Creates the barrier's FIFOs in a directory. It counts as waiting while any process holds these descriptors.
     pub(crate) fn make(directory: &Path) -> io::Result<Self> {
         let make = |name: &str| -> io::Result<OwnedFd> {
             let path = directory.join(name);
@@ -35,7 +36,7 @@ impl Gate {
                 Ok(()) | Err(Errno::EEXIST) => {}
                 Err(error) => return Err(error.into()),
             }
-            // For both, so that neither waits for somebody at the other end.
+            // Opened read-write, so that the open does not block for the other end.
             Ok(open(&path, OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())?)
         };
         Ok(Self { start: make(START)?, outcome: make(OUTCOME)? })
@@ -46,14 +47,14 @@ impl Gate {
         [&self.start, &self.outcome]
     }
 
-    /// Waits until somebody opens it.
+    /// Waits for the start signal.
     pub(super) fn wait(&self) -> io::Result<()> {
         wait_for_byte(self.start.as_fd())
     }
 
     /// Says that the program is about to be executed.
     pub(super) fn leave(&self) {
-        // Nobody may be there any more, but this process has both ends.
+        // There may be no reader, but this process holds both ends.
         write(&self.outcome, b" ").ok();
     }
 
@@ -70,14 +71,14 @@ pub(crate) fn is_shut(directory: &Path) -> bool {
 }
 
 fn opened(directory: &Path) -> nix::Result<OwnedFd> {
-    // Refused where nobody has the other end.
+    // Fails if no process has the read end open.
     open(&directory.join(START), OFlag::O_WRONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC, Mode::empty())
 }
 
 /// Opens the gate, and waits until the program runs. The result is why it does not, if it does not.
 ///
 /// # Errors
-/// Nobody waits there, or who does ends before it comes to the program.
+/// No process is waiting, or it exits before it executes the program.
 pub(crate) fn pass(directory: &Path) -> io::Result<Option<ProcessError>> {
     let start = opened(directory)?;
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;

@@ -1,5 +1,5 @@
-//! The mounts of a bundle, made in the order in which it lists them, by the container's first process: in its namespaces, and
-//! while the host's files are still there.
+//! Sets up the root file system and mounts of an OCI bundle, in the listed order. Runs in the container's init process,
+//! in its namespaces, while the host's files are still reachable.
 //!
 //! The root lies where the bundle has it, so that hooks find it there, on top of a file system in memory that only this process
 //! reaches. Each mount is made in that one, gets its flags there, and is moved onto its target as a whole: so no path inside
@@ -44,7 +44,7 @@ const BELOW_PROC: [&str; 11] = [
     "/proc/sys/crypto/fips_enabled",
 ];
 
-/// A root that is being furnished.
+/// A root file system that is being set up.
 pub(super) struct Tree<'a> {
     bundle: &'a Bundle,
     pub(super) root: Root,
@@ -119,7 +119,7 @@ impl<'a> Tree<'a> {
         Ok(())
     }
 
-    /// A new place for a mount on its way.
+    /// Creates a staging mount point.
     fn stage(&self, is_directory: bool) -> io::Result<String> {
         let path = format!("{}/{}", descriptor_path(&self.stage), self.made);
         match is_directory {
@@ -224,7 +224,7 @@ fn check(wanted: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
     if is_in_proc(&wanted.target) { Ok(()) } else { check_target(&wanted.target).map_err(io::Error::other) }
 }
 
-/// Gives a mount on its way what only a mount that is there can have.
+/// Applies the flags, attributes and propagation that can only be set on an existing mount.
 fn adjust(wanted: &Mount, stage: &str) -> io::Result<()> {
     let options = &wanted.options;
     if matches!(wanted.what, What::Bind { .. }) && !options.flags.is_empty() {
@@ -294,7 +294,7 @@ pub(super) fn share(place: &Path, namespace: &OwnedFd) -> Result<()> {
         chroot(".")?;
         Ok(chdir("/")?)
     };
-    move_over().map_err(|error| setup_error("cannot take the root file system into the mount namespace", error))
+    move_over().map_err(|error| setup_error("cannot attach the root file system in the mount namespace", error))
 }
 
 /// A process finds its descriptors again by way of /proc/self, and one of the image's would lead it anywhere.

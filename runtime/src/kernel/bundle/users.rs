@@ -1,4 +1,4 @@
-//! User namespaces: which ids of the host those in them have.
+//! User namespaces and their uid and gid mappings.
 
 use std::fs;
 use std::io;

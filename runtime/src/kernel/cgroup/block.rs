@@ -1,4 +1,4 @@
-//! Limits of block devices, in the files of version 1 and of version 2.
+//! Sets block I/O weights and throttles in cgroup v1 and v2.
 
 use std::path::{Path, PathBuf};
 

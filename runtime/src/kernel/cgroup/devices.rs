@@ -1,4 +1,4 @@
-//! Which devices a container may use: version 1's controller, or version 2's attached program.
+//! Restricts which devices a container may use, with the devices controller of cgroup v1 or an eBPF program in v2.
 
 use std::os::fd::AsFd;
 
@@ -194,7 +194,7 @@ impl List {
         for exception in self.exceptions.iter_mut().filter(|exception| exception.meets(rule)) {
             if !rule.covers(exception) {
                 return Err(KernelError::Config(format!(
-                    "cgroups of version 1 cannot take the device {:?} back from {:?}: name the devices one by one",
+                    "cgroup v1 cannot exclude the device {:?} from {:?}: name the devices one by one",
                     rule.text(),
                     exception.text()
                 )));

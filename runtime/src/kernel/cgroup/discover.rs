@@ -1,4 +1,4 @@
-//! Which cgroup hierarchies this host has, and where.
+//! Discovers the host's cgroup hierarchies and their mount points.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader};
@@ -43,8 +43,8 @@ pub(crate) struct Hierarchy {
     pub(crate) controllers: Vec<String>,
     /// Name of a hierarchy of version 1 without controllers.
     pub(crate) name: Option<String>,
-    /// Nobody manages processes by it, so that containers need no place in it: a version 2
-    /// hierarchy beside those of version 1, in whose root this process is. Joining it is slow.
+    /// Containers need not join it, since nothing manages processes by it: a v2 hierarchy alongside v1 ones, with this
+    /// process in its root. Joining it is slow.
     pub(crate) optional: bool,
     /// Directory name of the mount point.
     directory: String,
@@ -85,8 +85,8 @@ impl Hierarchy {
 /// which would look for them again and again.
 pub(super) static REMEMBERED: OnceLock<Vec<Hierarchy>> = OnceLock::new();
 
-/// All hierarchies of this host; for an ordinary user, what of them is his: often nothing. It may move his process to where he
-/// has some.
+/// All hierarchies of this host; in rootless mode only the delegated part, which is often empty. May move this process
+/// into a delegated scope.
 pub(crate) fn hierarchies() -> Result<Vec<Hierarchy>> {
     if let Some(known) = REMEMBERED.get() {
         return Ok(known.clone());
@@ -123,10 +123,10 @@ pub(super) fn mounted() -> Result<Vec<Hierarchy>> {
     read.map_err(cgroup_error("look for", table))
 }
 
-/// What an ordinary user has of the host's hierarchies. Where that is nothing, his own systemd may have a place from which he
-/// has a part.
+/// The part of the host's hierarchies that is delegated to a rootless user. If there is none, the user's systemd may
+/// provide a scope that has one.
 fn users_part(found: Vec<Hierarchy>, own: impl Fn() -> String) -> Vec<Hierarchy> {
-    /// Whoever comes second finds this process where the first has had it taken.
+    /// A second caller finds the process already moved by the first.
     static MOVED: Mutex<()> = Mutex::new(());
     let _moved = MOVED.lock().unwrap_or_else(PoisonError::into_inner);
     let part = |found| delegated(found, &own(), |procs| access(procs, AccessFlags::W_OK).is_ok());
@@ -137,15 +137,14 @@ fn users_part(found: Vec<Hierarchy>, own: impl Fn() -> String) -> Vec<Hierarchy>
     match systemd::enter_users_scope() {
         Ok(()) => part(found),
         Err(failure) => {
-            tracing::debug!(%failure, "no cgroups of the user's own");
+            tracing::debug!(%failure, "no cgroups are delegated to the user");
             here
         }
     }
 }
 
-/// What an ordinary user has of the host's hierarchies: of version 2, if there is no other, the part that was handed to him
-/// (`Delegate=` of systemd). It begins with the topmost cgroup that he can write to, from the `own` one of this process on:
-/// nobody moves processes by way of others' cgroups.
+/// The subtree delegated to a rootless user (systemd's `Delegate=`), if v2 is the only hierarchy. Its root is the
+/// topmost writable cgroup above this process's `own`: processes cannot be moved through cgroups of other users.
 fn delegated(mut found: Vec<Hierarchy>, own: &str, is_writable: impl Fn(&Path) -> bool) -> Vec<Hierarchy> {
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).filter(|own| !own.contains(".."));
     let ([Hierarchy { unified: true, base, .. }], Some(own)) = (found.as_mut_slice(), own) else { return Vec::new() };

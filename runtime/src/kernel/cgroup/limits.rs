@@ -1,4 +1,4 @@
-//! Limits, in the files of version 1 and of version 2.
+//! Writes resource limits to the files of cgroup v1 and v2.
 
 use std::fs;
 use std::io;
@@ -136,8 +136,8 @@ fn apply_unified(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String
     Ok(())
 }
 
-/// Version 1's shares (2 to 262144) as version 2's weight (1 to 10000), as runc does it: on a curve through the lowest, the
-/// highest, and what each has without a word, or whoever asks for that would get less than others.
+/// Converts v1 shares (2 to 262144) to a v2 weight (1 to 10000) as runc does: on a curve through the minimum, the
+/// maximum and the defaults, so that requesting the default shares does not give less than other containers get.
 pub(super) fn weight_of_shares(shares: u64) -> u64 {
     let magnitude = (shares.clamp(2, 262_144) as f64).log2();
     let exponent = (magnitude * magnitude + 125.0 * magnitude) / 612.0 - 7.0 / 34.0;

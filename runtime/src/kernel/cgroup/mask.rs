@@ -1,4 +1,5 @@
-//! Keeps libcontainer from the host's hierarchies: cgroups are ours to make and to enter, and it has no way to be told so.
+//! Hides the host's cgroup hierarchies from libcontainer: skep creates and joins cgroups itself, and libcontainer has
+//! no option to skip them.
 //!
 //! Done once the container's mounts are made, among which may be the hierarchies. The mount namespace has to be this process'
 //! own, and the process to have one thread.
@@ -89,7 +90,7 @@ impl Drop for Cover {
             Self::Apart(own) => setns(own, CloneFlags::CLONE_NEWNS),
         };
         if let Err(errno) = lifted {
-            tracing::warn!(%errno, "the cgroups stay covered");
+            tracing::warn!(%errno, "cannot unmask the cgroup hierarchies");
         }
     }
 }

@@ -1,10 +1,9 @@
 //! The container's cgroups: version 1, the hybrid layout, and version 2, with or without systemd.
 //!
-//! Everything is done with the plain file systems, below a parent of our own (`/skep`): no
-//! manager is asked, unless a bundle's engine wants it so (`systemd`). Controllers that are
-//! mounted together (`cpu,cpuacct`) are one hierarchy here; the hierarchies without a controller
-//! (`name=systemd`, hybrid `unified`) are joined as well, since whoever watches them would
-//! otherwise count the container as part of its caller.
+//! Everything is done through the cgroup file systems, below skep's own parent (`/skep`), without a cgroup manager
+//! unless a bundle's engine requests one (`systemd`). Controllers that are mounted together (`cpu,cpuacct`) are one
+//! hierarchy here. Hierarchies without a controller (`name=systemd`, hybrid `unified`) are joined as well, since tools
+//! that watch them would otherwise count the container as part of its caller.
 //!
 //! While libcontainer makes a container, the shim has the host's hierarchies covered (`cover`).
 
@@ -42,7 +41,7 @@ pub(crate) use discover::{Hierarchy, Layout, hierarchies, unescape};
 pub use stats::{BlockTraffic, Stats, Usage};
 pub use systemd::leave_callers_unit;
 
-/// The cgroup of those who mind containers, beside the containers' own.
+/// The cgroup of the shims, a sibling of the containers' cgroups.
 pub(crate) const SHIMS: &str = "shims";
 /// How long to wait for the freezer, and for killed processes to leave.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -103,7 +102,7 @@ fn write_each(path: &Path, values: impl IntoIterator<Item = impl AsRef<str>>) ->
     written.map_err(cgroup_error("write", path))
 }
 
-/// Whether containers have cgroups at all: an ordinary user's have none where none are handed to him.
+/// Whether containers get cgroups at all: in rootless mode they do not unless cgroups are delegated.
 pub fn are_available() -> bool {
     hierarchies().is_ok_and(|found| !found.is_empty())
 }
@@ -117,8 +116,8 @@ impl Paths {
         Self::find_in(hierarchies()?, path)
     }
 
-    /// As [`Self::find`], of a container that runs. An ordinary user's that was started while no cgroups were handed to him is
-    /// in none of its own, whatever he has by now.
+    /// As [`Self::find`], for a running container. A rootless container started without delegated cgroups has none,
+    /// even if the user has some now.
     pub(crate) fn of_running(path: &CgroupPath) -> Result<Self> {
         let mut found = Self::find(path)?;
         if in_user_namespace() && !found.directories().any(|directory| directory.exists()) {
@@ -127,7 +126,7 @@ impl Paths {
         Ok(found)
     }
 
-    /// As [`Self::find`], for who knows the host's hierarchies.
+    /// As [`Self::find`], with the hierarchies already known.
     pub(crate) fn find_in(hierarchies: Vec<Hierarchy>, path: &CgroupPath) -> Result<Self> {
         let parent: Vec<String> = path.parent.split('/').filter(|part| !part.is_empty()).map(str::to_owned).collect();
         let bad = |part: &str| part.is_empty() || part == "." || part == ".." || part.contains('/');
@@ -169,7 +168,7 @@ impl Paths {
         self.controller(name).ok_or_else(|| missing(name, wanted))
     }
 
-    /// Whether the container is in no cgroup of its own, as an ordinary user's where none are handed to him.
+    /// Whether the container has no cgroups, as in rootless mode without delegation.
     pub(crate) fn is_nowhere(&self) -> bool {
         self.hierarchies.is_empty()
     }
@@ -193,22 +192,22 @@ impl Paths {
     ) -> Result<()> {
         self.make()?;
         self.limit(&resources.limits, warnings)?;
-        // An ordinary user has but his own devices, whatever there is in /dev.
+        // A rootless user can only access devices that the user already has access to, whatever is in /dev.
         if !privileged && !in_user_namespace() {
             devices::restrict(self, device_list, &resources.device_rules)?;
         }
         Ok(())
     }
 
-    /// Makes the cgroups anew, without limits. Those that are there are removed, with whoever is in them.
+    /// Recreates the cgroups, without limits. Existing ones are removed and their processes killed.
     fn make(&self) -> Result<()> {
         self.make_once(Self::remove)
     }
 
-    /// The same, but nobody who is there is touched.
+    /// The same, but never kills a process.
     ///
     /// # Errors
-    /// Somebody is.
+    /// An existing cgroup has processes.
     pub(crate) fn make_deserted(&self) -> Result<()> {
         self.make_once(Self::remove_deserted)
     }
@@ -224,7 +223,7 @@ impl Paths {
         Ok(())
     }
 
-    /// Lets a user make cgroups below the container's own, as its root does who manages services there (version 2).
+    /// Delegates the container's cgroup to a user, so that a service manager in it can create child cgroups (v2).
     pub(crate) fn give_to(&self, user: u32, group: u32) -> Result<()> {
         for hierarchy in self.hierarchies.iter().filter(|hierarchy| hierarchy.unified && !hierarchy.optional) {
             let directory = self.directory(hierarchy);
@@ -323,7 +322,7 @@ impl Paths {
             let path = self.directory(hierarchy).join(inner.map_or(Path::new(""), |below| &below.path)).join(file);
             match open(&path, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty()) {
                 Ok(handle) => handles.push(handle),
-                // Whoever made the container did not need it either.
+                // The container was created without this optional hierarchy.
                 Err(Errno::ENOENT) if hierarchy.optional => {}
                 Err(error) => return Err(cgroup_error("join", &path)(error.into())),
             }
@@ -392,7 +391,7 @@ impl Paths {
     /// Removes the cgroups.
     ///
     /// # Errors
-    /// Somebody is there.
+    /// A cgroup still has processes.
     pub(crate) fn remove_deserted(&self) -> Result<()> {
         self.remove_within(LEAVING, || Ok(()))
     }
@@ -430,11 +429,11 @@ impl Paths {
     /// Kills every process. Held meanwhile, so that none forks faster than it is killed, they are dead as soon as let go.
     fn kill_held(&self) -> Result<()> {
         if let Err(error) = self.set_frozen(true) {
-            tracing::debug!(%error, "no freezer to hold processes with");
+            tracing::debug!(%error, "cannot freeze the processes before killing them");
         }
         let killed = self.signal(Signal::SIGKILL);
         if let Err(error) = self.thaw() {
-            tracing::debug!(%error, "no freezer to let go");
+            tracing::debug!(%error, "cannot thaw the processes");
         }
         killed
     }
@@ -517,9 +516,9 @@ impl Paths {
     }
 }
 
-/// Moves this process from its caller's cgroups into one of ours below `parent`: what minds a container does not end with the
-/// session or the service that it was started from, nor count for their limits. The same is done for `others` without which
-/// the container could not go on. The caller has a single thread.
+/// Moves this process from its caller's cgroups into skep's own below `parent`, so that a shim neither dies with the
+/// session or service that started it nor counts against their limits. Also moves `others`, which the container depends
+/// on. The caller must be single-threaded.
 ///
 /// Where that cannot be done, it stays: whatever else is to be done there will say why.
 pub(crate) fn leave_callers(parent: &str, others: &[i32]) {
@@ -536,7 +535,7 @@ pub(crate) fn leave_callers(parent: &str, others: &[i32]) {
     });
     match moved {
         Ok(handles) => others.iter().for_each(|pid| take_along(&handles, *pid)),
-        Err(error) => tracing::warn!(error = %DisplayChain(&error), "it stays in its caller's cgroups"),
+        Err(error) => tracing::warn!(error = %DisplayChain(&error), "cannot leave the caller's cgroups"),
     }
 }
 
@@ -545,7 +544,7 @@ fn take_along(handles: &[OwnedFd], pid: i32) {
     let number = pid.to_string();
     let joined = handles.iter().try_for_each(|handle| nix::unistd::write(handle, number.as_bytes()).map(drop));
     if let Err(errno) = joined {
-        tracing::warn!(pid, %errno, "it stays in its caller's cgroups");
+        tracing::warn!(pid, %errno, "cannot move the process out of the caller's cgroups");
     }
 }
 

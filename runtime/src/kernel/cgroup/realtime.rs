@@ -1,4 +1,4 @@
-//! Time for real-time processes, in version 1 (Documentation/scheduler/sched-rt-group.rst of the kernel).
+//! Real-time CPU bandwidth in cgroup v1 (Documentation/scheduler/sched-rt-group.rst of the kernel).
 //!
 //! A cgroup has none until it is given some, and can only have what its parent has, beside what the parent's other children have.
 
@@ -9,7 +9,7 @@ use super::{KernelError, Paths, Result, subdirectories, write};
 
 const RUNTIME: &str = "cpu.rt_runtime_us";
 const PERIOD: &str = "cpu.rt_period_us";
-/// A period where nobody has set another, microseconds.
+/// The default period, in microseconds.
 const SECOND: u64 = 1_000_000;
 
 /// Gives a container `runtime` microseconds of each `period`.
@@ -41,7 +41,7 @@ fn make_room(own: &Path, ancestors: &[PathBuf], runtime: u64) {
     }
     for (file, wanted) in needed.into_iter().rev().filter(|(file, wanted)| read_number(file) < *wanted) {
         if let Err(error) = write(&file, &wanted.to_string()) {
-            tracing::debug!(%error, "no more time for real-time processes");
+            tracing::debug!(%error, "cannot raise the real-time runtime of a parent cgroup");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Counters, from the files of version 1 and of version 2.
+//! Reads a container's resource usage statistics from cgroup v1 and v2.
 
 use std::collections::BTreeMap;
 use std::fs;

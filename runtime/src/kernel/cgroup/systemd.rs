@@ -1,10 +1,10 @@
-//! Containers whose cgroups systemd manages, for engines that ask for it (`oci --systemd-cgroup`): each is a scope in a slice.
+//! The systemd cgroup driver (`oci --systemd-cgroup`): each container is a transient scope in a slice.
 //!
 //! systemd makes the scope's cgroup and knows its limits, so that they outlast a `systemctl daemon-reload`. What it has no word
 //! for is set in the files of the same cgroup, as for every other container.
 //!
-//! An ordinary user's own systemd is asked for a scope, too: for whoever is to make his containers' cgroups. So is the machine's,
-//! for an agent that a command has started.
+//! Scopes are also requested from a rootless user's systemd, for the process that creates that user's cgroups, and from
+//! the system's, for an agent started by a command.
 
 use std::fs;
 use std::io;
@@ -27,9 +27,9 @@ use super::{CgroupLimits, CgroupPath, KernelError, Result, Rule};
 use crate::kernel::sys::{self, Fork};
 use crate::kernel::{process, status};
 
-/// Where a scope is that nobody has named a slice for.
+/// The slice of a scope if none is specified.
 const USUAL_SLICE: &str = "system.slice";
-/// What the scopes begin with that nobody has named.
+/// The prefix of a scope's name if none is specified.
 const USUAL_PREFIX: &str = "skep";
 /// Where systemd listens to root.
 const DIRECT: &str = "/run/systemd/private";
@@ -76,7 +76,7 @@ impl Scope {
         };
         let scope = Self { slice: slice.to_owned(), name: format!("{prefix}-{name}.scope") };
         if name.is_empty() || name.ends_with(".slice") || scope.name.contains('/') {
-            return Err(KernelError::Config(format!("{text:?} names no scope of systemd's")));
+            return Err(KernelError::Config(format!("{text:?} is not a valid systemd scope name")));
         }
         scope.path()?;
         Ok(scope)
@@ -153,7 +153,7 @@ impl Scope {
         tell().map_err(|failure| self.failed("update", failure))
     }
 
-    /// Has systemd forget the scope, in which nobody is any more.
+    /// Stops the empty scope and makes systemd forget it.
     pub(crate) fn forget(&self) {
         self.let_go("StopUnit", Some("replace"));
         self.let_go("ResetFailedUnit", None);
@@ -169,7 +169,7 @@ impl Scope {
         };
         match ask() {
             Err(Failure::Refused { head, .. }) if head.contains("NoSuchUnit") => {}
-            Err(failure) => tracing::debug!(?failure, unit = self.name, method, "systemd does not let go of a scope"),
+            Err(failure) => tracing::debug!(?failure, unit = self.name, method, "cannot release the systemd scope"),
             Ok(()) => {}
         }
     }
@@ -199,12 +199,13 @@ fn await_arrival(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<(), Fa
     }
 }
 
-/// Has an ordinary user's own systemd take this process to where he can make cgroups, as `systemd-run --user --scope` does.
+/// Asks a rootless user's systemd to move this process into a scope where it can create cgroups, as `systemd-run --user
+/// --scope` does.
 ///
 /// # Errors
-/// He has none, as who is not logged in, or it cannot.
+/// The user has no systemd instance, as when not logged in, or it fails.
 pub(super) fn enter_users_scope() -> Result<(), Failure> {
-    // He is root here, and himself to systemd.
+    // The user is root in this namespace; systemd sees the outside uid.
     let user = IdMap::of_users().outside(geteuid().as_raw()).ok_or(io::Error::from(io::ErrorKind::NotFound))?;
     enter_scope(Bus::connect_to(Path::new(&format!("/run/user/{user}/systemd/private")), user, PATIENCE)?)
 }
@@ -215,7 +216,7 @@ pub fn leave_callers_unit() {
     if let Ok(bus) = Bus::connect_to(Path::new(DIRECT), geteuid().as_raw(), PATIENCE)
         && let Err(failure) = enter_scope(bus)
     {
-        tracing::warn!(%failure, "it stays in its caller's unit of systemd, and may end with that");
+        tracing::warn!(%failure, "cannot leave the caller's systemd unit; this process may be killed with it");
     }
 }
 
@@ -254,7 +255,8 @@ impl Holder {
         let (channel, far_end) = status::pair()?;
         match sys::fork()? {
             Fork::Child => {
-                // Nobody waits for what the caller has open, its locks above all. The end of the channel is that of the caller.
+                // Close the caller's descriptors, above all its locks, so that nothing waits on them. The channel
+                // closes when the caller exits.
                 if sys::close_all_but(&[far_end.as_fd()]).is_ok() {
                     status::wait_for_byte(far_end.as_fd()).ok();
                 }

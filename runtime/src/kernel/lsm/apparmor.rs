@@ -1,4 +1,4 @@
-//! AppArmor, as Debian, Ubuntu and SUSE have it.
+//! AppArmor support (Debian, Ubuntu, SUSE): selects a container's profile and loads the default one.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use skep_common::id_map::in_user_namespace;
 use crate::kernel::config::AppArmor;
 use crate::kernel::error::{KernelError, Result};
 
-/// The profile of containers that ask for no other. It has docker's name and rules: whoever comes first loads it for both.
+/// The default profile. It has Docker's name and rules, so the first of skep and Docker to load it does so for both.
 pub const DEFAULT: &str = "docker-default";
 /// `docker-default` as the kernel reads it, in the oldest form that kernels with all of its rules know.
 static COMPILED: &[u8] = include_bytes!("docker-default.bin");
@@ -55,7 +55,7 @@ pub(super) fn profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> Result<O
     }
     match load_default() {
         Ok(()) => Ok(Some(DEFAULT.to_owned())),
-        // Whoever runs this machine as a container has confined all of it, and lets nobody load profiles.
+        // This host is itself a confined container that may not load profiles.
         Err(error) => {
             warnings
                 .push(format!("the AppArmor profile {DEFAULT} cannot be loaded ({error}): the container runs without"));

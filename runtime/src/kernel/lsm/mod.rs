@@ -1,4 +1,5 @@
-//! Linux security modules: a second line behind capabilities, seccomp and hidden paths, from a program's execve(2) on.
+//! Linux security modules (AppArmor, SELinux): a further layer of confinement besides capabilities, seccomp and masked
+//! paths, effective from execve(2) on.
 
 pub mod apparmor;
 pub mod selinux;

@@ -1,5 +1,5 @@
-//! SELinux, as Red Hat's systems have it: a container's programs and files have types of their own, and two containers'
-//! categories that differ, so that neither reaches the other's files.
+//! SELinux labelling, as on Red Hat systems: a container's processes and files have their own types, and each container
+//! has different categories, so that none can access another's files.
 //!
 //! Which types there are is for the policy to say (package `container-selinux`), and it speaks of programs that run
 //! containers in one domain: unless skep is in it, containers are labelled as any other program would be.
@@ -17,7 +17,7 @@ use nix::sys::stat::{Mode, SFlag, fstatat};
 
 use crate::kernel::walk::{descriptor_path, kind_of};
 
-/// The domain in which the policy expects whoever runs containers: that of a program whose file is labelled
+/// The domain in which the policy expects a container runtime: that of a program whose file is labelled
 /// `container_runtime_exec_t`.
 const DOMAIN: &str = "container_runtime_t";
 /// How many categories there are: `c0` to `c1023`.

@@ -1,4 +1,5 @@
-//! Programs outside of a container that decide some of its system calls: they get the descriptor at which the kernel asks.
+//! Seccomp notify agents: programs outside a container that receive the filter's notification descriptor and decide
+//! some of its system calls.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,21 +12,22 @@ use super::super::error::{KernelError, Result};
 use super::super::status::{self, Report, Step, listen};
 use super::super::sys;
 
-/// Whoever is asked about the calls that a filter leaves to others.
+/// The agent that handles the system calls for which the filter's action is to notify.
 #[derive(Debug, Clone)]
 pub(crate) struct Agent {
     /// Where it listens.
     pub(crate) socket: PathBuf,
-    /// What it is told of the container, as the OCI runtime specification has it. A process that has no number there yet is the one
-    /// that is asked about.
+    /// The container process state sent to the agent, as defined by the OCI runtime specification. A PID that is not
+    /// set yet stands for the filtered process.
     pub(crate) told: Value,
 }
 
 impl Agent {
-    /// Waits until a process has loaded its filter, and hands what comes with that to the agent. The process waits for it.
+    /// Waits until a process has loaded its filter, then sends the notification descriptor to the agent. The process
+    /// waits for this.
     ///
     /// # Errors
-    /// Nobody listens at the socket. That the process has failed is left to whoever goes on listening to it.
+    /// Nothing listens at the socket. A failure of the process is left to the next reader of its channel.
     pub(crate) fn attend(&self, channel: &OwnedFd, report: &mut Report) -> Result<()> {
         let has_loaded = |report: &Report| matches!(report.step, Some(Step::Filtered(_)));
         listen(channel, report, |report| report.failure.is_some() || has_loaded(report))
@@ -38,7 +40,7 @@ impl Agent {
             status::answer(channel)
         };
         hand_over().map_err(|source| KernelError::File {
-            action: "leave system calls to the agent at",
+            action: "send the seccomp notification descriptor to the agent at",
             path: self.socket.clone(),
             source,
         })

@@ -1,4 +1,4 @@
-//! Compiled filters on disk, so that starting a container neither parses nor compiles a profile.
+//! On-disk cache of compiled seccomp filters, so that starting a container neither parses nor compiles a profile.
 //!
 //! A file is named by what it was compiled from, and starts with the hash of the rest: anything
 //! else found there is ignored and replaced. Losing a race or the file costs a compilation.
@@ -63,7 +63,7 @@ pub(super) fn load(directory: &Path, key: &str) -> Option<Vec<FilterInstruction>
     Some(chunks.iter().map(decode).collect())
 }
 
-/// Keeps a filter. Failing to is no error.
+/// Caches a filter. A failure is only logged.
 pub(super) fn store(directory: &Path, key: &str, program: &[FilterInstruction]) {
     let mut body = Vec::with_capacity(program.len() * INSTRUCTION_LEN);
     for op in program {
@@ -81,7 +81,7 @@ pub(super) fn store(directory: &Path, key: &str, program: &[FilterInstruction]) 
         Ok(())
     };
     if let Err(error) = write() {
-        tracing::debug!(%error, directory = %directory.display(), "cannot keep a compiled filter");
+        tracing::debug!(%error, directory = %directory.display(), "cannot cache a compiled seccomp filter");
     }
 }
 

@@ -1,4 +1,4 @@
-//! From rules to a classic BPF program.
+//! Compiles seccomp rules to a classic BPF program.
 //!
 //! One section for each architecture the kernel may see, so that a 32-bit system call cannot
 //! bypass the filter of the 64-bit ones. In a section, ranges of numbers with the same outcome
@@ -78,7 +78,7 @@ pub(super) fn compile(profile: &Profile, capability_set: u64) -> Result<Program>
     Ok(program)
 }
 
-/// Whether this has the kernel ask another program what is to become of a call.
+/// Whether this instruction returns the notify action, which lets an agent decide the call.
 pub(super) fn asks_others(instruction: &FilterInstruction) -> bool {
     instruction.code == RETURN && instruction.operand == ACTION_NOTIFY
 }
@@ -186,7 +186,7 @@ fn rule(conditions: &[Argument], action: u32) -> Program {
     program
 }
 
-/// Goes on behind itself if the condition holds, else skips `behind` more instructions.
+/// Falls through if the condition holds; otherwise skips `behind` more instructions.
 fn check(condition: &Argument, behind: usize) -> Program {
     let offset = ARGUMENTS + 8 * u32::from(condition.index);
     // Little-endian: the low half comes first.

@@ -1,4 +1,4 @@
-//! System call filters: Docker's default profile, or one in Docker's JSON format.
+//! Seccomp filters: Docker's default profile, or a custom one in Docker's JSON format.
 //!
 //! A filter depends on the profile and on the container's capabilities only, so it is compiled
 //! once for each combination and kept below the live state.
@@ -19,7 +19,7 @@ pub(crate) use agent::Agent;
 /// Docker's default profile, written down as data.
 const DEFAULT: &str = include_str!("default.json");
 
-/// The default profile as one that was asked for, which applies to a privileged container too.
+/// The default profile as an explicit profile, which also applies to a privileged container.
 pub(crate) fn builtin() -> Result<Seccomp> {
     serde_json::from_str(DEFAULT).map(Seccomp::Profile).map_err(|error| invalid(error.to_string()))
 }
@@ -46,12 +46,12 @@ pub(crate) fn filter(
 ) -> Result<Option<Vec<FilterInstruction>>> {
     let program = filter_for_agent(wanted, capability_names, directory)?;
     if program.iter().flatten().any(compile::asks_others) {
-        return Err(invalid("SCMP_ACT_NOTIFY is for containers of OCI bundles, which name whom to ask"));
+        return Err(invalid("SCMP_ACT_NOTIFY is only supported for OCI bundles, which specify a seccomp agent"));
     }
     Ok(program)
 }
 
-/// The same, where an [`Agent`] decides what a profile leaves to others.
+/// The same, but allows `SCMP_ACT_NOTIFY` rules, which an [`Agent`] handles.
 pub(crate) fn filter_for_agent(
     wanted: &Seccomp,
     capability_names: &[String],

@@ -1,4 +1,4 @@
-//! Docker's profile format, and what it means for one architecture and one set of capabilities.
+//! Parses Docker's seccomp profile format and selects the rules for one architecture and one set of capabilities.
 
 use serde::Deserialize;
 
@@ -232,7 +232,7 @@ impl SyscallRule {
     fn alternatives(&self) -> Result<Vec<Vec<Argument>>> {
         let arguments = self.args.clone().unwrap_or_default();
         if let Some(wrong) = arguments.iter().find(|argument| argument.index > 5) {
-            return Err(invalid(format!("a call has no argument {}", wrong.index)));
+            return Err(invalid(format!("system call argument index {} is out of range", wrong.index)));
         }
         let repeated =
             arguments.iter().enumerate().any(|(at, one)| arguments[..at].iter().any(|other| other.index == one.index));
@@ -263,7 +263,7 @@ impl SyscallRule {
 fn has(names: &Option<Vec<String>>, set: u64, all: bool) -> Result<bool> {
     let mut any = false;
     for name in names.iter().flatten() {
-        // A capability nobody knows is one nobody has.
+        // An unknown capability counts as not held.
         let held = capabilities::number(name).is_ok_and(|number| set & (1 << number) != 0);
         if all && !held {
             return Ok(false);
@@ -278,7 +278,7 @@ fn kernel_at_least(version: &str) -> Result<bool> {
         let mut numbers = text.split(|letter: char| !letter.is_ascii_digit());
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     };
-    let wanted = parse(version).ok_or_else(|| invalid(format!("kernel version {version:?}")))?;
+    let wanted = parse(version).ok_or_else(|| invalid(format!("invalid kernel version {version:?}")))?;
     let release =
         nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
     Ok(parse(&release).is_none_or(|running| running >= wanted))

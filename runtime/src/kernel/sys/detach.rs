@@ -1,4 +1,4 @@
-//! Starts a program as nobody's child, without copying the caller's memory.
+//! Spawns a detached (orphaned) process with vfork semantics, without copying the caller's memory.
 //!
 //! The caller may have any number of threads (an async server does), for which fork(2) takes longer than a container's start. So
 //! the new process, and one in between whose end makes it an orphan, run in the caller's memory while that waits, as with
@@ -27,17 +27,18 @@ pub(crate) struct Program {
     /// Its name first.
     pub(crate) arguments: Vec<CString>,
     pub(crate) environment: Vec<CString>,
-    /// It is in a mount namespace of its own, where its path is mounted read-only over itself, with these flags, too.
+    /// If set, the process gets its own mount namespace, where its executable is bind-mounted read-only over itself,
+    /// with these additional flags.
     pub(crate) sealed: Option<libc::c_ulong>,
 }
 
-/// All that the two processes touch.
+/// All the memory that the two child processes access.
 struct Shared {
     program: Program,
     arguments: Vec<*const c_char>,
     environment: Vec<*const c_char>,
     streams: [RawFd; 3],
-    /// The signals that the caller holds back.
+    /// The caller's signal mask.
     mask: SigSet,
     /// Where the stack of the new process begins.
     stack: *mut c_void,
@@ -45,8 +46,8 @@ struct Shared {
     errno: AtomicI32,
 }
 
-/// Executes a program in a session of its own, with these standard streams, which have to be above the caller's. Returns once it
-/// is executed; nobody has to wait for its end.
+/// Executes a program in a new session, with these standard streams, whose descriptors must be above 2. Returns after
+/// the exec; the caller does not have to reap the process.
 pub(crate) fn spawn(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Result<()> {
     let pointers = |texts: &[CString]| texts.iter().map(|text| text.as_ptr()).chain([null()]).collect();
     let mut stacks = Box::<[u128]>::new_uninit_slice(2 * STACK);
@@ -95,13 +96,14 @@ fn reap(child: Pid) -> nix::Result<WaitStatus> {
 }
 
 extern "C" fn between(shared: *mut c_void) -> c_int {
-    // SAFETY: it is what `lend` was given, which outlives this process.
+    // SAFETY: it is the pointer passed to `vfork_run`, which outlives this process.
     let shared = unsafe { &*shared.cast::<Shared>() };
     lend(orphan, shared.stack, shared).map_or_else(|error| shared.fail(&error), |_| 0)
 }
 
 extern "C" fn orphan(shared: *mut c_void) -> c_int {
-    // SAFETY: it is what `lend` was given, which is there until this process has executed its program or ended.
+    // SAFETY: it is the pointer passed to `vfork_run`, which is valid until this process has executed its program or
+    // exited.
     let shared = unsafe { &*shared.cast::<Shared>() };
     shared.execute().map_or_else(|error| shared.fail(&error), |()| 0)
 }
@@ -137,7 +139,7 @@ impl Shared {
     }
 }
 
-/// Has every signal that is handled do what it does by itself, as it will after execve(2); SIGPIPE, which Rust ignores, too.
+/// Resets every handled signal to its default action, as execve(2) will; also SIGPIPE, which Rust ignores.
 fn forget_handlers() {
     for signal in 1..=libc::SIGRTMAX() {
         // SAFETY: all zeros are a valid `sigaction`. The first call only writes to it; the second changes this process' own table

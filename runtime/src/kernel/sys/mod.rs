@@ -1,4 +1,4 @@
-//! The only place in this crate that talks to the kernel without the compiler's help.
+//! Wrappers for raw system calls: the only unsafe kernel calls in this crate.
 //!
 //! Thin: one function for one system call (or one C library call) that no safe wrapper offers.
 //! Called by [`crate::kernel`]. Every return code becomes an [`io::Result`].
@@ -58,8 +58,8 @@ pub(crate) fn fork_sibling() -> io::Result<Fork> {
     }
 }
 
-/// Has all threads of this process share two heaps: each of its own keeps what only its busiest moment needed. To be called
-/// before there are others.
+/// Limits malloc to two arenas: a per-thread arena would retain the thread's peak usage. Call before starting other
+/// threads.
 pub fn share_heaps() {
     // SAFETY: mallopt(3) sets a number of the allocator.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 2) };
@@ -69,22 +69,22 @@ pub fn share_heaps() {
 #[deprecated(since = "0.2.0", note = "stacks are no longer trimmed")]
 pub fn trim_stack() {}
 
-/// Gives the kernel back what this process does not need while it waits: what the allocator keeps for later, and the parts of
-/// the program, most of which only its start needed. Those that are needed again are in the page cache.
+/// Returns memory to the kernel while this process is idle: the allocator's free memory, and the executable's pages,
+/// most of which only startup needed. Pages that are needed again come from the page cache.
 pub fn trim_memory() {
     // SAFETY: malloc_trim(3) takes the allocator's own locks, and touches only what is not allocated.
     unsafe { libc::malloc_trim(0) };
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
     for Mapping { range, .. } in maps.lines().filter_map(Mapping::parse).filter(is_unwritten) {
-        // SAFETY: nobody has written to this range or can, so the file has what will be read there.
+        // SAFETY: this range has never been written and is not writable, so its contents are read back from the file.
         unsafe {
             libc::madvise(std::ptr::without_provenance_mut(range.start), range.len(), libc::MADV_DONTNEED);
         }
     }
 }
 
-/// Whether it shows a file as it is: code and constants. What is read-only elsewhere in a file has been written to when the
-/// program was loaded.
+/// Whether the mapping is identical to its file: code and constants. Other read-only mappings of a file were written to
+/// when the program was loaded.
 fn is_unwritten(mapping: &Mapping<'_>) -> bool {
     let Mapping { permissions, offset, path, .. } = mapping;
     path.starts_with('/') && (*permissions == "r-xp" || (*permissions == "r--p" && *offset == 0))
@@ -231,7 +231,8 @@ pub(crate) fn reset_signals() {
     };
 }
 
-/// Has the kernel tell of children's ends, and keep their exit codes. It does neither while SIGCHLD is ignored, which exec hands on.
+/// Resets SIGCHLD to its default. While it is ignored, which exec inherits, the kernel neither reports child exits nor
+/// keeps exit codes.
 pub(crate) fn heed_children() {
     // SAFETY: no handler is installed, and the call cannot fail for this signal.
     unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
@@ -317,7 +318,7 @@ pub(crate) fn users_of(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(own(users as i32))
 }
 
-/// Says that the directories in this one have nothing to do with each other: `FS_TOPDIR_FL` of ioctl_iflags(2).
+/// Marks the subdirectories of this directory as unrelated, for block allocation: `FS_TOPDIR_FL` of ioctl_iflags(2).
 pub(crate) fn mark_as_top(directory: BorrowedFd<'_>) -> io::Result<()> {
     const TOP: libc::c_int = 0x0002_0000;
     let mut flags: libc::c_int = 0;
@@ -338,7 +339,7 @@ pub(crate) fn set_domainname(name: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes the loopback of this process' network namespace into use.
+/// Brings up the loopback interface of this process's network namespace.
 pub(crate) fn raise_loopback() -> io::Result<()> {
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
@@ -366,8 +367,8 @@ pub(crate) struct FilterInstruction {
     pub operand: u32,
 }
 
-/// Loads a system call filter for this process and all it will execute. The result is where the kernel asks about calls that the
-/// filter leaves to others, if it does. `more_flags` are `SECCOMP_FILTER_FLAG_…`.
+/// Loads a seccomp filter for this process and all it will execute. Returns the notification descriptor if
+/// `asks_others` is set. `more_flags` are `SECCOMP_FILTER_FLAG_…`.
 pub(crate) fn load_filter(
     program: &[FilterInstruction],
     asks_others: bool,
@@ -398,7 +399,7 @@ pub(crate) fn load_filter(
     Ok(asks_others.then(|| own(loaded as i32)))
 }
 
-/// Another process' descriptor, for this one (from Linux 5.6 on).
+/// Duplicates another process's descriptor with pidfd_getfd(2) (Linux 5.6 and later).
 pub(crate) fn copy_of_file(pid: i32, number: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: pidfd_open(2) takes integers, and makes a descriptor for this process.
     let process = own(check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);

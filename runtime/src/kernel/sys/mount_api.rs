@@ -1,5 +1,5 @@
-//! Mounts that are nowhere yet, and what only they can be given. mount(2) does all else, on every kernel: these calls are
-//! those of Linux 5.2, 5.12 for what is changed with everything below, and 5.15 for groups.
+//! The new mount API: detached mounts and their attributes. It needs Linux 5.2, 5.12 for mount_setattr, and 5.15 for
+//! peer groups. Everything else uses mount(2), which works on every kernel.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -28,12 +28,12 @@ const SET_GROUP: libc::c_uint =
 
 /// Whether this kernel has what [`join_group`] does: since Linux 5.15.
 pub(crate) fn have_groups() -> bool {
-    // Of two descriptors that nobody has, the kernel only says so once it has read what is to be done with them.
+    // With two invalid descriptors, the kernel returns EBADF only after it has accepted the flags.
     move_mount(-1, (-1, c""), SET_GROUP).is_err_and(|error| error.raw_os_error() == Some(libc::EBADF))
 }
 
-/// Puts a mount that is in no group into that of another one of the same files, which may be in another namespace: from then
-/// on, each has what is mounted below the other.
+/// Adds a private mount to the peer group of another mount of the same files, which may be in another namespace. From
+/// then on, submounts propagate between them.
 pub(crate) fn join_group(mount: BorrowedFd<'_>, other: BorrowedFd<'_>) -> io::Result<()> {
     move_mount(other.as_raw_fd(), (mount.as_raw_fd(), c""), SET_GROUP)
 }
@@ -45,8 +45,8 @@ fn move_mount(from: RawFd, (directory, path): (RawFd, &CStr), flags: libc::c_uin
     Ok(())
 }
 
-/// Sets and clears `MOUNT_ATTR_…` of a mount and, with `recursive`, of all below it. Together with `MOUNT_ATTR_IDMAP`
-/// comes the user namespace by which the files' owners are shown.
+/// Sets and clears `MOUNT_ATTR_…` of a mount and, with `recursive`, of all below it. `MOUNT_ATTR_IDMAP` needs `users`,
+/// the user namespace that maps the files' owners.
 pub(crate) fn change(
     mount: BorrowedFd<'_>,
     recursive: bool,

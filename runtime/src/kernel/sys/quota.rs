@@ -1,5 +1,5 @@
-//! What file systems keep of projects: whose a file is, and how much a project may take. quotactl(2) in the form of XFS, which
-//! ext4 understands, too.
+//! System calls for project quotas: a file's project ID and a project's limit. Uses the XFS form of quotactl(2), which
+//! ext4 also supports.
 
 use std::ffi::CStr;
 use std::io;
@@ -44,7 +44,7 @@ struct Quota {
     rest: [u64; 7],
 }
 
-/// A call for the quotas of projects; the words are those of <linux/dqblk_xfs.h>.
+/// A project quota command; the values are from <linux/dqblk_xfs.h>.
 #[derive(Clone, Copy)]
 enum Call {
     GetQuota = 3,
@@ -101,7 +101,7 @@ pub(crate) fn project(directory: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     Ok((attributes.flags & INHERIT != 0).then_some(attributes.project))
 }
 
-/// Has a directory, and all that is made in it from now on, belong to a project.
+/// Assigns a directory, and everything created in it from now on, to a project.
 pub(crate) fn give(directory: BorrowedFd<'_>, project: u32) -> io::Result<()> {
     // `FS_IOC_FSSETXATTR`
     const SET: libc::c_ulong = 0x401c_5820;

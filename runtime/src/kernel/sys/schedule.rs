@@ -1,4 +1,5 @@
-//! How the kernel treats a process: its turn on the processors and at the disks, the personality that it shows, its keys.
+//! System calls for process attributes: CPU scheduling and affinity, I/O priority, NUMA memory policy, personality and
+//! session keyring.
 
 use std::ffi::CStr;
 use std::io;
@@ -36,7 +37,7 @@ pub(crate) fn set_scheduling(wanted: &Scheduling) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets this process' turn at the disks: the class 1 (real time), 2 (best effort) or 3 (idle), and the priority in it.
+/// Sets this process's I/O priority: class 1 (real time), 2 (best effort) or 3 (idle), and the priority within it.
 pub(crate) fn set_io_priority(class: u32, priority: u32) -> io::Result<()> {
     const OF_PROCESS: i32 = 1;
     // SAFETY: ioprio_set(2) takes integers.
@@ -74,7 +75,7 @@ pub(crate) fn set_all_processors() -> io::Result<()> {
     set_processors(&[u64::MAX; PROCESSOR_WORDS])
 }
 
-/// Room for more processors than any kernel has; it leaves out what is not there.
+/// Mask size for more CPUs than any kernel supports; the kernel ignores CPUs that do not exist.
 pub(crate) const PROCESSOR_WORDS: usize = 128;
 
 /// Lets this process run on those processors whose bits are set, as far as its cgroup allows.

@@ -1,4 +1,4 @@
-//! Signals by the raw calls: the C library keeps two of the sixty-four to itself.
+//! Blocks and waits for signals with raw system calls, because the C library reserves two of the 64 signals.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use super::check;
 /// A set of signals as the kernel has it: all of them. It leaves out SIGKILL and SIGSTOP itself.
 static ALL: u64 = u64::MAX;
 
-/// Holds every signal back until [`next`] asks for it, those included that would be ignored.
+/// Blocks every signal until [`next`] takes it, including those that would be ignored.
 pub(crate) fn block_all() -> io::Result<()> {
     let none = std::ptr::null_mut::<u64>();
     // SAFETY: the kernel reads a set of 64 signals and writes nothing.
@@ -17,7 +17,7 @@ pub(crate) fn block_all() -> io::Result<()> {
     Ok(())
 }
 
-/// Waits for a signal that is held back, and takes it.
+/// Waits for a blocked signal and returns it.
 pub(crate) fn next() -> io::Result<i32> {
     let none = std::ptr::null_mut::<u64>();
     loop {

@@ -1,4 +1,4 @@
-//! What is asked of terminals, ioctl_tty(2).
+//! Terminal ioctls, see ioctl_tty(2).
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -21,7 +21,7 @@ pub(crate) fn open_slave(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(own(slave as i32))
 }
 
-/// Makes a terminal the one of this process' session, which it has to lead.
+/// Makes a terminal the controlling terminal. This process must be the session leader.
 pub(crate) fn make_controlling(terminal: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: TIOCSCTTY takes an integer.
     check(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSCTTY, 0) }.into())?;

@@ -1,4 +1,4 @@
-//! Where a log goes, as users write it: `tcp://logs.example.com:514`, `unix:///run/log.sock`.
+//! Parses the addresses of remote log drivers: `tcp://logs.example.com:514`, `unix:///run/log.sock`.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
-/// A place that takes messages.
+/// The address of a log collector.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Address {

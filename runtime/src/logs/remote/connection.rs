@@ -1,4 +1,4 @@
-//! A way to whoever gets a log. Everything here may wait, but not for ever.
+//! Connections to a log collector over UDP, TCP, TLS or a Unix socket. Every call may block, but has a timeout.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -16,18 +16,18 @@ use super::address::{Address, Host};
 /// How long the other side may take to answer, or to take something.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Whom to believe over TLS, and as whom to be known there.
+/// TLS settings: the trusted authorities and the client certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tls {
     /// Certificate authorities beside the system's.
     pub(super) authorities: Option<PathBuf>,
     pub(super) certificate: Option<PathBuf>,
     pub(super) key: Option<PathBuf>,
-    /// Whoever answers is believed.
+    /// Skip verification of the server's certificate.
     pub(super) is_blind: bool,
 }
 
-/// An open way.
+/// An open connection.
 pub(super) enum Connection {
     Udp(UdpSocket, SocketAddr),
     Datagrams(UnixDatagram),
@@ -68,17 +68,17 @@ impl Host {
 }
 
 impl Connection {
-    /// Finds whoever is at an address.
+    /// Connects to an address.
     ///
     /// # Errors
-    /// Nobody is, or not who should.
+    /// The connection or the TLS verification fails.
     pub(super) fn open(address: &Address, tls: &Tls) -> io::Result<Self> {
         match address {
             Address::Udp(host) => {
                 let to = host.addresses()?.into_iter().next().ok_or(io::ErrorKind::NotFound)?;
                 let any: IpAddr =
                     if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-                // Not connected: that nobody listens now and then is no failure.
+                // Not connected, so that a collector that is briefly down causes no error.
                 Ok(Self::Udp(UdpSocket::bind((any, 0))?, to))
             }
             Address::Tcp(host) => host.tcp().map(Self::Tcp),
@@ -91,7 +91,7 @@ impl Connection {
     /// A socket of this machine that takes a stream.
     ///
     /// # Errors
-    /// Nobody listens there.
+    /// Nothing listens there.
     pub(super) fn unix(path: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(path).map_err(failed("unix", &path.display()))?;
         stream.set_write_timeout(Some(PATIENCE))?;
@@ -102,7 +102,7 @@ impl Connection {
     /// A socket of this machine that takes datagrams.
     ///
     /// # Errors
-    /// Nobody listens there.
+    /// Nothing listens there.
     pub(super) fn datagrams(path: &Path) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
         socket.connect(path).map_err(failed("unixgram", &path.display()))?;
@@ -110,7 +110,7 @@ impl Connection {
         Ok(Self::Datagrams(socket))
     }
 
-    /// Gives the other side another time than is usual to answer, and to take something.
+    /// Overrides the read and write timeouts.
     ///
     /// # Errors
     /// The system refuses it.
@@ -139,7 +139,7 @@ impl Connection {
         }
     }
 
-    /// Reads what the other side answers; nothing from who only takes datagrams.
+    /// Reads the collector's response; datagram connections return nothing.
     ///
     /// # Errors
     /// As of [`Self::send`].
@@ -175,7 +175,7 @@ impl Connection {
     }
 }
 
-/// Connects with TLS, so that who is not believed is told of at once.
+/// Connects and completes the TLS handshake, so that a verification failure is reported at once.
 fn secure(host: &Host, tls: &Tls) -> io::Result<Connection> {
     let identity = tls.certificate.as_deref().zip(tls.key.as_deref());
     let authorities: Vec<PathBuf> = tls.authorities.iter().cloned().collect();

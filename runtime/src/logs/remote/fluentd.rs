@@ -1,4 +1,4 @@
-//! `fluentd`, by its forward protocol: messages in MessagePack, each confirmed where that is asked for.
+//! The `fluentd` log driver, using the forward protocol: MessagePack messages, optionally acknowledged.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,9 +29,9 @@ pub(crate) struct Fluentd {
     buffer: u64,
     retry_wait_ms: u64,
     max_retries: Option<u32>,
-    /// Connect anew after this time; 0 is never.
+    /// Reconnect after this time; 0 is never.
     reconnect_ms: u64,
-    /// How long the other side may take to answer, and to take something; `None` is as long as others may.
+    /// Read and write timeouts; `None` for the default.
     read_timeout_ms: Option<u64>,
     write_timeout_ms: Option<u64>,
     sub_second: bool,
@@ -53,7 +53,7 @@ impl Fluentd {
     /// Reads its options.
     ///
     /// # Errors
-    /// One says nothing.
+    /// An option is invalid.
     pub(super) fn read(
         options: &mut Options<'_>,
         subject: Subject<'_>,

@@ -1,4 +1,4 @@
-//! `gelf`: Graylog's JSON, in compressed chunks over UDP, or one after the other over TCP.
+//! The `gelf` log driver: Graylog's JSON, in compressed chunks over UDP or as a stream over TCP.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -19,7 +19,7 @@ use crate::logs::options::Options;
 
 /// Bytes of a message in one datagram, as Graylog's own clients cut it.
 const CHUNK: usize = 1408;
-/// A message in more chunks is thrown away by whoever gets it.
+/// The receiver discards a message with more chunks.
 const CHUNKS_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ impl Gelf {
     /// Reads its options.
     ///
     /// # Errors
-    /// One says nothing, or belongs to the other protocol.
+    /// An option is invalid, or belongs to the other protocol.
     pub(super) fn read(
         options: &mut Options<'_>,
         subject: Subject<'_>,

@@ -1,4 +1,4 @@
-//! `journald`, by its native protocol: fields in one datagram, or in a file in memory where they are too many.
+//! The `journald` log driver, using the native protocol: fields in one datagram, or in a memfd if they are too large.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, Write};

@@ -1,16 +1,18 @@
-//! Logs that go to another program or machine: `skep __log`, one process for each container that has such a log.
+//! Remote log drivers: `skep __log`, one forwarding process for each container that uses one.
 //!
-//! Started by the shim with a socket as standard input, on which entries come in their short form. Before the first of them it
-//! answers one line: empty, or why there is nobody to send to. It ends with the socket.
+//! Started by the shim with a socket as standard input, on which entries arrive in the short format. Before the first
+//! entry it replies with one line: empty, or the error from connecting to the collector. It exits when the socket
+//! closes.
 //!
 //! | who | does | file |
 //! |---|---|---|
 //! | main thread | writes each entry to its file, then into the queue | this one |
 //! | the sender | connects, sends, waits for the other side | `sender` |
 //!
-//! Invariants: while the other side answers, nothing is lost, and the container waits for it if it has to. While it does not,
-//! the queue holds what it can, the rest is counted, and nobody waits. One that takes nothing for a second does not answer.
-//! What its machine has taken counts as sent, even if its program never reads it, unless each message is confirmed.
+//! Invariants: while the collector responds, nothing is lost, and the container blocks if necessary. While it does not,
+//! the queue holds what fits, the rest is counted as dropped, and nothing blocks. A collector that accepts nothing for
+//! a second counts as unresponsive. Data that its host has accepted counts as sent, even if the collector never reads
+//! it, unless messages are acknowledged.
 
 mod address;
 mod connection;
@@ -41,10 +43,10 @@ use crate::error_chain::DisplayChain;
 use crate::launch::Launch;
 use crate::records::roots::Roots;
 
-/// How long the other side may take for what is left when the container has ended: less than whoever kills one waits for its shim.
+/// How long the remaining entries may take to send after the container has exited: less than `kill` waits for the shim.
 pub(crate) const FAREWELL: Duration = Duration::from_secs(5);
 
-/// Who gets a container's output.
+/// A remote log driver and its settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Remote {
@@ -58,7 +60,7 @@ impl Remote {
     /// Reads a driver's options.
     ///
     /// # Errors
-    /// There is no such driver, or an option says nothing.
+    /// There is no such driver, or an option is invalid.
     pub(super) fn read(driver: &str, options: &mut Options<'_>, subject: Subject<'_>) -> Result<Self> {
         let attributes = attributes::chosen(options, subject.labels, subject.env)?;
         let tag = subject.tag(options.take("tag").unwrap_or("{{.ID}}"))?;
@@ -90,9 +92,9 @@ struct Message<'a> {
     text: &'a str,
     /// Of a line that is longer than an entry may be.
     piece: Option<Piece<'a>>,
-    /// Which process says it.
+    /// Identifies the sending process.
     epoch: &'a str,
-    /// How many it has said with this one.
+    /// The sequence number of this message in that process.
     number: u64,
 }
 
@@ -106,24 +108,24 @@ struct Piece<'a> {
     last: bool,
 }
 
-/// What differs between those who get output.
+/// The protocol-specific part of a remote log driver.
 trait Driver: Send {
-    /// Finds whoever is to get it.
+    /// Connects to the collector.
     fn connect(&self) -> io::Result<Connection>;
 
     /// Sends one message.
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()>;
 
-    /// What to do while nobody is there.
+    /// How to behave while the collector is unreachable.
     fn patience(&self) -> Patience {
         Patience::default()
     }
 }
 
-/// What to do while nobody takes messages.
+/// Buffering and retry settings for when the collector is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Patience {
-    /// The container starts without anybody being there.
+    /// The container may start before the collector is reachable.
     later: bool,
     /// Bytes that may wait.
     buffer: usize,
@@ -131,7 +133,7 @@ struct Patience {
     delay: Duration,
     /// Attempts after which what waits is given up; `None`: it waits.
     attempts: Option<u32>,
-    /// Connect anew after this time, where others may have taken over.
+    /// Reconnect after this time, in case another collector has taken over.
     renew: Option<Duration>,
 }
 
@@ -141,8 +143,8 @@ impl Default for Patience {
     }
 }
 
-/// Keeps and sends the log of a container; the result is the process' exit code. `again`: another one was there before, so that
-/// nobody has to answer yet.
+/// Stores and forwards a container's log; returns the process's exit code. `again`: this replaces an earlier process,
+/// so the collector does not have to be reachable yet.
 pub(crate) fn main(roots: &Roots, id: &str, again: bool) -> i32 {
     let Ok(input) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return 125 };
     let launch = Launch::load(&roots.container(id)).map_err(|error| DisplayChain(&error).to_string());

@@ -1,4 +1,5 @@
-//! What waits to be sent: bounded, and full or not depending on whether somebody takes it.
+//! Bounded queue of log entries waiting to be sent. When full, it applies backpressure while the collector is up and
+//! drops entries while it is down.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -16,7 +17,7 @@ pub(super) struct Queue {
     changed: Condvar,
     /// Bytes that may wait.
     room: usize,
-    /// How long whoever takes entries may stand still before it counts as nobody.
+    /// How long the consumer may stall before the collector counts as down.
     patience: Duration,
 }
 
@@ -24,7 +25,7 @@ pub(super) struct Queue {
 struct State {
     entries: VecDeque<Next>,
     bytes: usize,
-    /// Nobody takes anything.
+    /// The collector accepts nothing.
     down: bool,
     /// No more come.
     ended: bool,
@@ -65,7 +66,7 @@ impl Queue {
         self.changed.wait_timeout_while(state, patience, condition).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Adds an entry. Where there is no room, it waits for somebody to take others; if nobody does, it is lost.
+    /// Adds an entry. If the queue is full, waits for the consumer; if the collector is down, drops the entry.
     pub(super) fn push(&self, entry: LogEntry) {
         let size = size(&entry);
         let is_full = |state: &State| !state.entries.is_empty() && state.bytes + size > self.room;
@@ -73,7 +74,7 @@ impl Queue {
         while is_full(&state) && !state.down {
             let count = state.entries.len();
             state = self.wait(state, self.patience, |state| state.entries.len() == count && !state.down);
-            // One that is there and takes nothing would hold the container up.
+            // A collector that is connected but stalled would block the container.
             state.down |= state.entries.len() == count;
         }
         if is_full(&state) {
@@ -102,18 +103,18 @@ impl Queue {
         self.state().lost
     }
 
-    /// Everything is taken care of.
+    /// Marks all entries as sent or dropped.
     pub(super) fn is_done(&self) {
         self.state().done = true;
         self.changed.notify_all();
     }
 
-    /// Somebody takes entries.
+    /// Marks the collector as up.
     pub(super) fn is_up(&self) {
         self.state().down = false;
     }
 
-    /// Nobody takes entries. Returns after `delay`, or at once where no more come; then it is true.
+    /// Marks the collector as down and waits for `delay`. Returns true, at once, if the queue is closed.
     pub(super) fn is_down(&self, delay: Duration) -> bool {
         let mut state = self.state();
         state.down = true;
@@ -135,7 +136,7 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// No more come: waits until all have been taken care of, no longer than `patience`.
+    /// Closes the queue and waits until it is drained, at most for `patience`.
     pub(super) fn end(&self, patience: Duration) {
         let mut state = self.state();
         state.ended = true;

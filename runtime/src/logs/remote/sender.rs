@@ -1,4 +1,4 @@
-//! The thread that waits for the other side.
+//! The thread that sends queued log entries to the collector, reconnecting with exponential backoff.
 
 use std::io;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::logs::entry::LogEntry;
 
 /// The longest time between two attempts.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// How long the container waits for one who is there and takes nothing.
+/// How long the container waits for a collector that is connected but stalled.
 const STANDSTILL: Duration = Duration::from_secs(1);
 
 /// Why lines are missing.
-const UNTAKEN: &str = "nobody took them";
+const UNTAKEN: &str = "the log collector did not accept them";
 
 /// Sends what comes out of a queue.
 struct Sender {
@@ -27,14 +27,14 @@ struct Sender {
     connection: Option<(Connection, Instant)>,
     epoch: String,
     number: u64,
-    /// Of each stream, the line that goes on: its name, and how many parts it has had.
+    /// For each stream, the unfinished line: its ID and the number of parts so far.
     lines: [Option<(String, u64)>; 2],
 }
 
 /// Connects, and starts to send what is put into the queue that is returned.
 ///
 /// # Errors
-/// There is nobody, and there has to be.
+/// The collector is unreachable, and the driver requires it at start.
 pub(super) fn begin(remote: Remote, again: bool) -> io::Result<Arc<Queue>> {
     let driver = remote.driver();
     let patience = driver.patience();
@@ -69,7 +69,7 @@ impl Sender {
         self.queue.is_done();
     }
 
-    /// Sends an entry, however long that takes, unless it is given up: so many are missing then.
+    /// Sends an entry, retrying as long as the policy allows. If it is dropped, it counts as `missing` lines.
     fn deliver(&mut self, entry: &LogEntry, missing: u64) {
         let piece = self.piece(entry.stream, entry.line.ends_with(b"\n"));
         let text = String::from_utf8_lossy(&entry.line);
@@ -91,7 +91,7 @@ impl Sender {
             self.connection = None;
             let is_over = self.queue.has_ended() || patience.attempts.is_some_and(|most| attempt >= most);
             match attempt {
-                // The other side may just have been started anew.
+                // The collector may just have restarted.
                 0 => {}
                 _ if is_over => return self.queue.give_up(missing),
                 _ => _ = self.queue.is_down(delay(&patience, attempt - 1)),
@@ -151,6 +151,6 @@ mod tests {
         queue.end(Duration::MAX);
         let mut said = String::new();
         listener.accept().unwrap().0.read_to_string(&mut said).unwrap();
-        assert!(said.ends_with(": skep: 3 lines are missing here: nobody took them\n"), "{said}");
+        assert!(said.ends_with(": skep: 3 lines are missing here: the log collector did not accept them\n"), "{said}");
     }
 }

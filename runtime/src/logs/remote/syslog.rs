@@ -1,4 +1,4 @@
-//! `syslog`: RFC 3164 and RFC 5424, over what carries them.
+//! The `syslog` log driver: RFC 3164 and RFC 5424, over UDP, TCP, TLS or a Unix socket.
 
 use std::io;
 
@@ -51,7 +51,7 @@ impl Syslog {
     /// Reads its options.
     ///
     /// # Errors
-    /// One says nothing.
+    /// An option is invalid.
     pub(super) fn read(options: &mut Options<'_>, subject: Subject<'_>, tag: String) -> Result<Self> {
         let address = options.take("syslog-address");
         let address = address.map(|text| Address::parse("syslog-address", text, Some(PORT))).transpose()?;

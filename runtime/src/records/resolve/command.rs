@@ -1,4 +1,4 @@
-//! What is executed: the user's entrypoint and arguments, or the image's.
+//! Resolves a container's entrypoint and arguments from the user's and the image's.
 //!
 //! Called by [`super::resolve`].
 

@@ -1,4 +1,4 @@
-//! The health check: the user's, field by field over the image's, and docker's defaults.
+//! Resolves the health check: the user's fields override the image's, and Docker's defaults fill the rest.
 //!
 //! Called by [`super::resolve`].
 

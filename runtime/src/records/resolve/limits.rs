@@ -1,4 +1,4 @@
-//! Limits of memory, CPU and processes.
+//! Validates and resolves memory, CPU, process and storage limits.
 //!
 //! Called by `create` (to check), at each start, and by `update`.
 
@@ -56,15 +56,15 @@ pub(crate) fn resources(wanted: &Limits, device_rules: &[String], cpus: usize) -
     Ok(Resources { limits, device_rules: device_rules.to_vec() })
 }
 
-/// How many bytes the container's own files may take, as `--storage-opt` says.
+/// The size limit of the container's writable layer, from `--storage-opt`.
 ///
 /// # Errors
-/// It says something else, or what is no size.
+/// An option is unknown, or the size is invalid.
 pub(crate) fn own_files(options: &BTreeMap<String, String>) -> Result<Option<u64>> {
     let mut bytes = None;
     for (name, value) in options {
         if !name.eq_ignore_ascii_case("size") {
-            return Err(Error::InvalidConfig(format!("unknown option {name}: --storage-opt takes size=… alone")));
+            return Err(Error::InvalidConfig(format!("unknown option {name}: --storage-opt only supports size=…")));
         }
         let size = human::parse_binary_size(value).map_err(|error| Error::InvalidConfig(error.to_string()))?;
         bytes = u64::try_from(size).ok().filter(|bytes| *bytes != 0);

@@ -1,4 +1,5 @@
-//! Container + image → what is stored; what is stored → what the kernel is to see. Pure.
+//! Merges a container's configuration with its image's for storing, and converts the stored result to kernel settings.
+//! Pure.
 //!
 //! The rules are docker's, one group to a file, each tested where it stands. `create` asks in this
 //! order: [`resolve`] (`command`, `environment`, `labels`, `ports`, `health`), whose answer is

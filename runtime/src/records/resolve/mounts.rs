@@ -1,4 +1,4 @@
-//! Mounts of the container, volumes by their directories.
+//! Converts a container's mounts to kernel mounts, resolving volumes to their directories.
 //!
 //! Called at each start.
 

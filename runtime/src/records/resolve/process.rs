@@ -1,4 +1,4 @@
-//! The container's first process.
+//! Builds the description of a container's first process from its configuration.
 //!
 //! Called by `create` (to check) and at each start; what `exec` runs later is made from its answer.
 

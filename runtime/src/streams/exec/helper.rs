@@ -1,9 +1,9 @@
-//! The process behind `exec`: parent of one program in a container, and keeper of its streams.
+//! The `exec` helper process: the parent of one exec process in a container, whose streams it relays.
 //!
 //! Started as `skep __exec ROOT RUN_ROOT CGROUP_PARENT ID`, with the socket to its client as standard input. Sequence:
-//! order from the client → program executed in the container → answer → streams until the program's end. It outlives a
-//! client that leaves: somebody has to read what the program prints, and when the last descriptor of a terminal's master
-//! is closed, the programs on it are hung up on.
+//! request from the client → program executed in the container → response → streams until the program exits. It
+//! outlives a client that detaches: the program's output still has to be read, and closing the last descriptor of a
+//! terminal's master would hang up the programs on it.
 //!
 //! Invariants: one thread; nothing in the loop blocks; one bounded read per turn and stream, so that no stream keeps the
 //! others, the client's messages or the program's end waiting; what waits for either side is bounded.
@@ -73,7 +73,7 @@ fn begin(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Option<Help
     shim_log::keep(&roots.root);
     cgroup::leave_callers(&roots.cgroup_parent, &[]);
     let order: ExecOrder = control::read_long(socket, kind::EXEC_ORDER)
-        .map_err(|source| other(&Error::system("receive the order")(source)))?;
+        .map_err(|source| other(&Error::system("receive the exec request")(source)))?;
     let launch = Launch::load(&roots.container(id)).map_err(|error| other(&error))?;
     let config = ExecConfig {
         container: &launch.container,
@@ -146,7 +146,7 @@ fn signals() -> Result<SignalFd> {
         .map_err(|errno| Error::system("signalfd")(errno.into()))
 }
 
-/// How the journal hears of the program.
+/// Writes the exec's events to the journal.
 struct Told {
     roots: Roots,
     container: String,
@@ -161,14 +161,14 @@ impl Told {
     }
 }
 
-/// At work.
+/// The state of a running helper.
 struct Helper {
     program: i32,
     told: Told,
     signals: SignalFd,
     /// `None` once it is gone.
     client: Option<FramedSocket>,
-    /// The program is not to outlive a client that goes without a word.
+    /// Hang up on the program if the client disconnects without detaching.
     hangs_up: bool,
     ends: StreamEnds,
     /// Of the program, once it has ended.
@@ -188,7 +188,7 @@ enum Source {
 const OUTPUTS: [LogStream; 2] = [LogStream::Stdout, LogStream::Stderr];
 
 impl Helper {
-    /// Until the program has ended and the client knows.
+    /// Runs until the program has exited and the client has been told.
     fn turn(&mut self) -> i32 {
         let mut buffer = vec![0; READ_SIZE];
         loop {
@@ -259,7 +259,7 @@ impl Helper {
             Ok(None) => return,
             Ok(Some((_, exit_code))) => self.exit_code = Some(exit_code),
             Err(error) => {
-                tracing::error!(%error, "the program's end is not known");
+                tracing::error!(%error, "cannot get the exit status of the exec process");
                 self.exit_code = Some(125);
             }
         }

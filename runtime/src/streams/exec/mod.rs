@@ -1,8 +1,8 @@
-//! `exec`: another program in a container that runs.
+//! `exec`: runs another process in a running container.
 //!
-//! Called by whoever serves people or programs, from any thread. The program's parent is a process of its own, this
-//! program executed again as `__exec` ([`helper`]): it joins the container, confines the program as the container is
-//! confined, and passes its streams on over a socket for as long as it runs.
+//! Called by the CLI and the API server, from any thread. The process's parent is a helper, this program re-executed as
+//! `__exec` ([`helper`]): it joins the container, confines the process like the container, and relays its streams over
+//! a socket for as long as it runs.
 
 pub(crate) mod helper;
 
@@ -40,9 +40,9 @@ pub struct ExecOptions {
     pub stdin: bool,
     /// Every capability and no filter.
     pub privileged: bool,
-    /// It is hung up on when its client goes without having left it: nobody could come back to it.
+    /// Hang up on the process if its client disconnects without detaching, since no client could reattach.
     pub hangs_up: bool,
-    /// By which events tell of it; `None`: one is made up.
+    /// The exec ID used in events; `None` generates one.
     pub id: Option<String>,
 }
 
@@ -92,12 +92,12 @@ impl Runtime {
         let order = ExecOrder { init, options, detached };
         let mut bytes = Vec::new();
         control::push_long(&mut bytes, kind::EXEC_ORDER, &order);
-        let failed = Error::system("speak to the process behind exec");
+        let failed = Error::system("communicate with the exec helper");
         let answer = socket.write_all(&bytes).and_then(|()| control::read_frame(&mut socket)).map_err(failed)?;
         let failure = match answer {
             Some((kind::BEGUN, text)) => {
                 let begun = serde_json::from_slice(&text).map_err(io::Error::from);
-                return Ok((record.id, socket, begun.map_err(Error::system("read from the process behind exec"))?));
+                return Ok((record.id, socket, begun.map_err(Error::system("read from the exec helper"))?));
             }
             Some((kind::NOT_BEGUN, text)) => {
                 serde_json::from_slice(&text).unwrap_or_else(|error| NotBegun::Other(error.to_string()))
@@ -117,7 +117,7 @@ impl Runtime {
         let (ours, theirs) = UnixStream::pair().map_err(Error::system("socketpair"))?;
         let helper = Helper::sealed("skep-exec").map_err(|source| Error::Exec(Box::new(source)))?;
         let helper = helper.args(["__exec"]).args(self.roots().arguments(id));
-        helper.start(Some(theirs.as_fd()), None).map_err(Error::system("execute the own program again"))?;
+        helper.start(Some(theirs.as_fd()), None).map_err(Error::system("start the exec helper"))?;
         Ok(ours)
     }
 }

@@ -1,6 +1,7 @@
-//! The agent keeps what the swarm knows of this machine's containers as they are: their names, whether they run, that they are gone.
+//! Reconciles the swarm's attachment records with this host's containers: their names, whether they are running, and
+//! their removal. Runs in the agent.
 //!
-//! It follows from the markers and the containers' records alone. The journal only says where to look sooner.
+//! The lease markers and the container records are the source of truth. Journal events only trigger an earlier pass.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -24,13 +25,13 @@ use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::streams;
 
-/// How often all leases are looked at. One that is younger may be of a container that is being made, or about to start.
+/// How often all leases are scanned. A younger lease may belong to a container that is being created or about to start.
 const PERIOD: Duration = Duration::from_secs(30);
 
-/// How soon they are looked at once the agent is there or a container has ended, and again where no manager has answered.
+/// The delay before a scan after the agent starts or a container exits, and before a retry when no manager answered.
 const SOON: Duration = Duration::from_secs(2);
 
-/// What has happened to a container that others on its networks have to know.
+/// A container event that its network peers need to know about.
 enum Change {
     /// One runs no more.
     Ended,
@@ -38,21 +39,22 @@ enum Change {
     Other(String),
 }
 
-/// What has become of the container of a lease.
+/// The state of a lease's container.
 enum Fate {
     /// It is gone, or has left the network.
     Gone,
-    /// It is so.
+    /// It exists, in this state.
     There(News),
-    /// It has this address, of which its node is told no more: the swarm was restored, or the node has joined anew.
-    /// Without an address, nothing here shows whether the swarm knows of it: it is taken not to.
+    /// The container has this address, but the node no longer gets a lease for it: the swarm was restored, or the node
+    /// rejoined. Without an address there is no local evidence either way, so the swarm is assumed not to know it.
     Forgotten(UpdateAttachmentRequest, Option<Ipv4Addr>),
 }
 
-/// What the swarm has to know, and when the address was lent: of one that is lent anew it knows nothing.
+/// The update for the swarm, and the time of the lease: a renewed lease needs the update again.
 type News = (UpdateAttachmentRequest, SystemTime);
 
-/// Does so for as long as the agent is there. `stirred` is notified whenever containers may have come or gone.
+/// Reconciles leases for the life of the agent. `stirred` is notified whenever containers may have been added or
+/// removed.
 pub(crate) async fn janitor(engine: Engine, runtime: Runtime, stirred: Arc<Notify>) {
     let (mut changes, mut told, mut next) = (changes(&runtime).await, BTreeMap::new(), Instant::now() + SOON);
     loop {
@@ -61,7 +63,7 @@ pub(crate) async fn janitor(engine: Engine, runtime: Runtime, stirred: Arc<Notif
             () = sleep_until(next) => None,
             Some(change) = changes.next() => match change {
                 Change::Other(container) => Some(container),
-                // One that is started again at once is never missing on other nodes.
+                // Delayed, so that a container that restarts at once never disappears from other nodes.
                 Change::Ended => {
                     stirred.notify_one();
                     next = next.min(Instant::now() + SOON);
@@ -74,7 +76,7 @@ pub(crate) async fn janitor(engine: Engine, runtime: Runtime, stirred: Arc<Notif
             next = Instant::now() + PERIOD;
         }
         if let Err(error) = look(&engine, &runtime, only, &mut told).await {
-            tracing::debug!(error = chain_of(&error), "the swarm is told of containers later");
+            tracing::debug!(error = chain_of(&error), "cannot report containers to the swarm; will retry");
             // An agent that joins is there before the swarm.
             if error.kind().is_retryable() || error.kind() == ErrorKind::NotInSwarm {
                 next = next.min(Instant::now() + SOON);
@@ -83,13 +85,17 @@ pub(crate) async fn janitor(engine: Engine, runtime: Runtime, stirred: Arc<Notif
     }
 }
 
-/// From now on, of all containers but the swarm's own.
+/// Future changes to all containers except tasks.
 async fn changes(runtime: &Runtime) -> BoxStream<'static, Change> {
     let runtime = runtime.clone();
     let events = match aside(move || Ok(runtime.journal().read(None, None)?)).await {
         Ok(reader) => streams::events(reader),
         Err(error) => {
-            tracing::warn!(error = chain_of(&error), "names on overlays follow their containers late");
+            tracing::warn!(
+                error = chain_of(&error),
+                "cannot watch the journal; container names on overlays will be \
+                         updated late"
+            );
             return stream::empty().boxed();
         }
     };
@@ -104,7 +110,7 @@ async fn changes(runtime: &Runtime) -> BoxStream<'static, Change> {
     events.fuse().boxed()
 }
 
-/// Tells the swarm what is new of all containers, or of the `only` one with which something has happened.
+/// Reports changes to the swarm, for all containers or `only` one.
 async fn look(
     engine: &Engine,
     runtime: &Runtime,
@@ -125,7 +131,7 @@ async fn look(
             }
             Fate::There(news) if told.get(&lease) == Some(&news) => continue,
             Fate::There(news) => {
-                // Without an answer it is not known which of the two they have.
+                // Without a response, it is unknown whether the managers have the old or the new state.
                 told.remove(&lease);
                 let answer = engine.agent().await?.update_attachment(news.0.clone()).await;
                 answer.map(|_| drop(told.insert(lease, news))).map_err(Into::into)
@@ -139,7 +145,7 @@ async fn look(
     outcome
 }
 
-/// Asks for a container's address again. Where somebody else has it by now, the container gets another.
+/// Leases a container's address again. If it has been taken meanwhile, the container gets a new one.
 async fn lend_again(
     engine: &Engine,
     runtime: &Runtime,
@@ -164,7 +170,7 @@ async fn lend_again(
     };
     let answer = match client.create_attachment(request(had.to_string())).await {
         Err(error) if error.kind() == ErrorKind::Conflict => {
-            tracing::warn!(container.id = container, address = %had, "another has its address: it needs a new one");
+            tracing::warn!(container.id = container, address = %had, "the container's address has been taken; allocating a new one");
             client.create_attachment(request(String::new())).await?
         }
         answer => answer?,
@@ -183,8 +189,8 @@ fn is_news(news: &UpdateAttachmentRequest, known: &Attachment) -> bool {
     news.container_name != known.container_name || news.aliases != known.aliases || news.resting != known.resting
 }
 
-/// A container that has gone while its address was asked for again may have given it back before it was lent. Its record changes
-/// before it gives anything back, so one of the two is sure to come last.
+/// Releases the lease if the container left meanwhile: its own release may have come before the new lease. Its record
+/// changes before it releases anything, so one of the two releases always comes last.
 async fn take_back_if_left(engine: &Engine, runtime: &Runtime, lease: Lease) -> Result<()> {
     let (runtime, Lease { container, network }) = (runtime.clone(), lease.clone());
     let is_on_it = aside(move || match runtime.record(&container) {
@@ -200,7 +206,7 @@ async fn take_back_if_left(engine: &Engine, runtime: &Runtime, lease: Lease) -> 
     engine.give_back(&[lease]).await
 }
 
-/// Of the leases of which that can be said: what is being made right now is left alone.
+/// The state of each lease, except those whose container is still being created.
 fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Lease, Fate> {
     let fate = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;

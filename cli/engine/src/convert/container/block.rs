@@ -1,4 +1,4 @@
-//! Limits of block devices, from docker's request to what the runtime has, and back.
+//! Converts block I/O limits between Docker's API and the runtime.
 
 use skep_runtime::config::{BlockLimit, BlockLimitKind};
 
@@ -6,7 +6,7 @@ use crate::docker::Maybe;
 use crate::docker::create::{Resources, ThrottleDevice, WeightDevice};
 use crate::error::{Error, Result};
 
-/// Refuses what is no weight; 0 is none.
+/// Validates a blkio weight; 0 means unset.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
@@ -17,10 +17,10 @@ pub(crate) fn check_weight(weight: u16) -> Result<()> {
     }
 }
 
-/// What is asked of single block devices.
+/// The per-device limits of a request.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`] for a weight that is none.
+/// [`crate::ErrorKind::BadArgument`] for an invalid weight.
 pub(crate) fn of_request(resources: &Resources) -> Result<Vec<BlockLimit>> {
     let mut limits = Vec::new();
     for WeightDevice { path, weight } in resources.blkio_weight_device.iter().flatten().flatten() {
@@ -34,7 +34,7 @@ pub(crate) fn of_request(resources: &Resources) -> Result<Vec<BlockLimit>> {
     Ok(limits)
 }
 
-/// What no device is to be limited in: there is a list of such limits, and nothing in it.
+/// The kinds of limit that the request clears with an empty list.
 pub(crate) fn unlimited(resources: &Resources) -> Vec<BlockLimitKind> {
     let weights = resources.blkio_weight_device.iter().flatten().any(Vec::is_empty);
     let rates = rates(resources).into_iter().filter(|(_, devices)| devices.iter().flatten().any(Vec::is_empty));

@@ -1,5 +1,5 @@
-//! From docker's request to what the runtime is asked for. Every field is understood, or refused by its name where it
-//! asks for something.
+//! Converts Docker's container create request to the runtime's configuration. Each field is either supported or, if it
+//! is set, rejected by name.
 
 use std::path::PathBuf;
 
@@ -16,7 +16,7 @@ use crate::docker::{Maybe, refuse, refuse_all};
 use crate::error::{Error, Result};
 use crate::mount::check_driver;
 
-/// What is asked for, and what whoever asks should know of it.
+/// The runtime configuration, and warnings for the client.
 pub(crate) struct Read {
     pub(crate) config: ContainerConfig,
     pub(crate) warnings: Vec<String>,
@@ -200,7 +200,7 @@ pub(crate) fn security_option(text: &str) -> Result<String> {
     Ok(format!("{key}={value}"))
 }
 
-/// Files of the kernel to be guarded. Docker's client says `systempaths=unconfined` as two empty lists.
+/// Validates masked or read-only system paths. Docker's client sends `systempaths=unconfined` as two empty lists.
 fn system_paths(name: &str, asked: &Maybe<Vec<String>>) -> Result<Option<Vec<String>>> {
     let paths = asked.clone().flatten();
     if let Some(path) = paths.iter().flatten().find(|path| !path.starts_with('/')) {

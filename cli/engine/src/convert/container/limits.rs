@@ -1,4 +1,4 @@
-//! What a container may use, checked as docker's engine checks it.
+//! Validates a container's resource limits as Docker does, and converts them for the runtime.
 
 use skep_common::limits;
 use skep_common::procfs::processor_count;
@@ -9,7 +9,7 @@ use crate::docker::create::Resources;
 use crate::docker::refuse;
 use crate::error::{Error, Result};
 
-/// The limits of a container that is to be made. Nought is none, everywhere.
+/// The limits of a new container. Zero always means no limit.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for what cannot be, [`crate::ErrorKind::NotSupported`] for limits that skep does
@@ -38,14 +38,14 @@ pub(crate) fn of_update(resources: &Resources) -> Result<Limits> {
     refuse("MemorySwappiness", &swappiness(resources))?;
     refuse("OomKillDisable", &resources.oom_kill_disable)?;
     check(resources)?;
-    // Nought is no number of processes: it takes the limit away.
+    // A PID limit of zero removes the limit.
     let mut limits = given(resources);
     limits.cgroup.pids = resources.pids_limit.flatten().map(|limit| if limit > 0 { limit } else { -1 });
     limits.cgroup.block_devices = block::of_request(resources)?;
     Ok(limits)
 }
 
-/// -1 is docker's client's word for "as it is".
+/// Docker's client sends -1 for "unchanged".
 fn swappiness(resources: &Resources) -> Option<i64> {
     resources.memory_swappiness.flatten().filter(|value| *value != -1)
 }
@@ -73,8 +73,7 @@ fn given(resources: &Resources) -> Limits {
     Limits { nano_cpus: nonzero(resources.nano_cpus), cgroup }
 }
 
-/// Refuses limits that skep does not have, where they are asked for. `KernelMemory` is none: as the kernel has given it up, docker
-/// takes it for nothing.
+/// Rejects unsupported limits that are set. `KernelMemory` is ignored, as in Docker, since the kernel has dropped it.
 fn refuse_unknown(resources: &Resources) -> Result<()> {
     refuse("KernelMemoryTCP", &resources.kernel_memory_tcp)?;
     refuse("CpuCount", &resources.cpu_count)?;

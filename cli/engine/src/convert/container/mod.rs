@@ -15,7 +15,7 @@ pub(crate) fn set<'a>(items: impl IntoIterator<Item = &'a String>) -> Named<Empt
     items.into_iter().map(|item| (item.clone(), Empty {})).collect()
 }
 
-/// As Go writes a list that was never begun: null.
+/// An empty list becomes `null`, as Go encodes a nil slice.
 pub(crate) fn or_null(items: &[String]) -> Option<Vec<String>> {
     (!items.is_empty()).then(|| items.to_vec())
 }

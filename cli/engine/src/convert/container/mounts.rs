@@ -1,5 +1,6 @@
-//! The mounts of a container that is to be made: `Binds`, `Mounts`, `Tmpfs` and `Volumes` of the request, in this order.
-//! The last only say that there is to be something: Compose names there whatever it mounts.
+//! Converts mounts between Docker's API and the runtime. A create request's `Binds`, `Mounts`, `Tmpfs` and `Volumes`
+//! are read in this order. `Volumes` only requires that something be mounted there: Compose lists all its mount targets
+//! in it.
 
 use skep_common::mount_point;
 use skep_common::names::check_volume_name;
@@ -12,7 +13,7 @@ use crate::docker::{Named, refuse, refuse_all};
 use crate::error::{Error, Result};
 use crate::mount::{self, Kind, MountSpec, PROPAGATIONS};
 
-/// Everything that is to be mounted; two things at one place are refused, but for a volume that only has a place.
+/// All mounts of a request. Duplicate targets are rejected, except for entries of `Volumes`.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
@@ -43,8 +44,8 @@ pub(crate) fn of_request(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
     }
 }
 
-/// The same of a container that there is: each mount in one place, so that another container can be made of the answer.
-/// `Volumes` has those without a name.
+/// An existing container's mounts for `inspect`. Each appears in exactly one field, so that the response can be used to
+/// create another container. Anonymous volumes are in `Volumes`.
 pub(crate) fn shown(mounts: &[RuntimeMount]) -> HostConfig {
     let (mut binds, mut others, mut tmpfs) = (Vec::new(), Vec::new(), Named::default());
     for mut spec in mounts.iter().map(mount::from_runtime) {
@@ -55,7 +56,7 @@ pub(crate) fn shown(mounts: &[RuntimeMount]) -> HostConfig {
             tmpfs.set(&spec.target, spec.tmpfs_options);
             continue;
         }
-        // Docker's binds of old have it so without a word.
+        // Docker's legacy binds behave this way implicitly.
         match as_bind(&MountSpec { writable_below: false, ..spec.clone() }) {
             Some(text) if text == spec.target => {}
             Some(text) => binds.push(text),
@@ -70,7 +71,7 @@ pub(crate) fn shown(mounts: &[RuntimeMount]) -> HostConfig {
     }
 }
 
-/// The same of a task's container: services have nothing but `Mounts`, and that is where programs look.
+/// A task container's mounts for `inspect`. Services have only `Mounts`, so clients look there.
 pub(crate) fn shown_of_task(mounts: &[RuntimeMount]) -> HostConfig {
     let one = |given: &RuntimeMount| {
         let spec = mount::from_runtime(given);
@@ -82,14 +83,14 @@ pub(crate) fn shown_of_task(mounts: &[RuntimeMount]) -> HostConfig {
     HostConfig { mounts: (!mounts.is_empty()).then(|| mounts.iter().map(one).collect()), ..shown(&[]) }
 }
 
-/// What is left for `Volumes`: the places of those without a name, but for what `host` has in `Mounts`.
+/// The targets for `Volumes`: anonymous volumes that `host` does not list in `Mounts`.
 pub(crate) fn shown_as_volumes(points: &[MountPoint], host: &HostConfig) -> Vec<String> {
     let is_shown = |target: &str| host.mounts.iter().flatten().any(|it| mount_point::same_place(&it.target, target));
     let left = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
     left.map(|point| point.target.clone()).collect()
 }
 
-/// What `-v` says for a mount, where it can.
+/// The `-v` syntax for a mount, if it can express it.
 pub fn as_bind(spec: &MountSpec) -> Option<String> {
     let flags = [("ro", spec.read_only), ("nocopy", spec.no_copy)].into_iter();
     let flags = flags.filter_map(|(name, is_set)| is_set.then_some(name));
@@ -207,7 +208,7 @@ pub(crate) fn from_docker(asked: &Mount) -> Result<MountSpec> {
 
 fn tmpfs_options(options: &[Vec<String>]) -> Result<String> {
     if let Some(option) = options.iter().find(|option| !matches!(option.as_slice(), [_] | [_, _])) {
-        let words = format!("invalid TmpfsOptions.Options: {option:?} has to be a word, or a word and its value");
+        let words = format!("invalid TmpfsOptions.Options: {option:?} must be a name, or a name and a value");
         return Err(Error::bad_argument(words));
     }
     Ok(options.iter().map(|option| option.join("=")).collect::<Vec<_>>().join(","))
@@ -216,15 +217,15 @@ fn tmpfs_options(options: &[Vec<String>]) -> Result<String> {
 /// One of `Binds`, as `-v` has it: `[SOURCE:]TARGET[:OPTIONS]`.
 ///
 /// # Errors
-/// Docker's words.
+/// Docker's error message.
 pub fn bind(text: &str) -> Result<MountSpec, String> {
     bind_from(text, str::to_owned)
 }
 
-/// As [`bind`], of a client whose own words for a path of the host `host_path` makes absolute.
+/// As [`bind`], with `host_path` making a client's relative host path absolute.
 ///
 /// # Errors
-/// Docker's words.
+/// Docker's error message.
 pub fn bind_from(text: &str, host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
     let parts: Vec<&str> = text.split(':').collect();
     if parts.iter().any(|part| part.is_empty()) {

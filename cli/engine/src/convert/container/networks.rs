@@ -1,4 +1,4 @@
-//! The networks of a container that is to be made: `NetworkMode` and `EndpointsConfig` of the request.
+//! Parses the `NetworkMode` and `EndpointsConfig` of a container create request.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -68,13 +68,13 @@ pub(crate) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<En
     }
     if let Some(first) = endpoints.first_mut() {
         first.mac = first.mac.take().or(mac.cloned());
-        // Docker's client says them twice.
+        // Docker's client sends links in both places.
         first.links.extend(links.into_iter().filter(|link| !first.links.contains(link)).collect::<Vec<_>>());
     }
     Ok((NetworkMode::Endpoints, endpoints))
 }
 
-/// A mode that leaves no room for networks.
+/// The mode, if it is one that excludes attaching to networks.
 fn alone(mode: &str) -> Option<NetworkMode> {
     match mode {
         "host" => Some(NetworkMode::Host),
@@ -208,7 +208,7 @@ pub(crate) fn driver_options(asked: &EndpointConfig) -> Option<BTreeMap<String, 
     (!given.is_empty()).then_some(given)
 }
 
-/// What is said about ports that nothing can be published of.
+/// The mode's name, for the warning about discarded ports.
 pub(crate) fn mode_name(mode: &NetworkMode) -> &'static str {
     match mode {
         NetworkMode::Host => "host",

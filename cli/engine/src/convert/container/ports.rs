@@ -1,5 +1,5 @@
-//! The ports of a container that is to be made: exposed ones, and published ones, of which each gets one of the ports of
-//! the host that are asked for.
+//! Parses the exposed and published ports of a container create request, and picks one host port from each requested
+//! range.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub(crate) fn published(net: &Net, asked: &Named<Option<Vec<PortBinding>>>) -> R
     Ok(ports.iter().map(|port| mapping(port, &taken)).collect())
 }
 
-/// One of which it is not said where it is to be published may be anywhere.
+/// A port without bindings is published on any address and port.
 fn all_wanted(asked: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<Wanted>> {
     let anywhere = [PortBinding::default()];
     let mut ports = Vec::new();

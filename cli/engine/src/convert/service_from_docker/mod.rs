@@ -1,8 +1,8 @@
-//! From docker's JSON to the swarm's own specification. The way back is in [`super::service_to_docker`].
+//! Converts Docker's service JSON to the swarm's specification. [`super::shape`] does the reverse.
 //!
-//! A request is set over what is there: what it says replaces, what it does not say stays. A new service is a request set
-//! over nothing, so that what is made and what is changed obey the same rules. What skep cannot do is refused by name,
-//! whoever asks; nothing that was asked for is left out in silence.
+//! A request is merged over the existing specification: set fields replace, unset ones are kept. A new service is
+//! merged over an empty one, so create and update follow the same rules. Unsupported fields are rejected by name for
+//! every caller; nothing is silently ignored.
 
 use serde::Serialize;
 use skep_cluster::api::{
@@ -26,7 +26,7 @@ use crate::docker::{refuse, refuse_all, service as docker};
 use crate::error::{Error, Result};
 use crate::mount;
 
-/// What keeps the output of a service that has options for it, but names nobody.
+/// The log driver of a service that has log options but names no driver.
 const LOG_DRIVER_DEFAULT: &str = "json-file";
 
 /// Permissions of the file of a secret or a config where nothing is said.
@@ -35,7 +35,7 @@ const FILE_MODE_DEFAULT: u32 = 0o444;
 /// Tasks that an update replaces at a time where its settings do not say: as docker's own client has it.
 pub(crate) const PARALLELISM_DEFAULT: u64 = 1;
 
-/// The value that a word stands for; who has none gets the words of `refused`. Go's empty word says nothing.
+/// Parses an enum name; `refused` builds the error for an unknown one. Go's empty string means unset.
 fn word<T: Word>(given: Option<&str>, refused: impl FnOnce(&str) -> String) -> Result<Option<T>> {
     match given {
         None | Some("") => Ok(None),
@@ -61,7 +61,7 @@ fn refuse_given<T: Serialize>(name: &str, value: Option<&T>) -> Result<()> {
     value.map_or(Ok(()), |value| refuse(name, value))
 }
 
-/// What is asked of a new service.
+/// Converts the request for a new service.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what skep cannot do.
@@ -84,7 +84,7 @@ pub(crate) fn spec(request: &docker::ServiceSpec) -> Result<ServiceSpec> {
     Ok(spec)
 }
 
-/// Sets what is asked over what is there.
+/// Merges a request into a specification.
 ///
 /// # Errors
 /// As [`spec`].
@@ -138,7 +138,7 @@ pub(crate) fn dependency(given: &docker::Dependency) -> Result<Dependency> {
     Ok(before)
 }
 
-/// A maximum of 0 ends it.
+/// A maximum of 0 disables autoscaling.
 fn autoscale(limits: &mut Option<Autoscale>, given: &docker::Autoscale) {
     let set = limits.get_or_insert(Autoscale { min_replicas: 1, ..Autoscale::default() });
     replace(&mut set.min_replicas, given.min_replicas.as_ref());
@@ -252,7 +252,7 @@ pub(crate) fn port(port: &docker::PortConfig) -> Result<PortConfig> {
             return Err(Error::bad_argument("source=masquerade is for ports of the routing mesh, not for mode=host"));
         }
         Some(other) => {
-            return Err(Error::bad_argument(format!("invalid source value {other}: it is client or masquerade")));
+            return Err(Error::bad_argument(format!("invalid source value {other}: use client or masquerade")));
         }
     };
     Ok(wanted)
@@ -296,7 +296,7 @@ fn reference(given: &docker::FileReference, id: Option<&String>, name: Option<&S
     let number = |what: &str, text: Option<String>| match text.as_deref() {
         None | Some("") => Ok(0),
         Some(text) => {
-            text.parse().map_err(|_| Error::bad_argument(format!("invalid {what} of {name}: {text:?} is no number")))
+            text.parse().map_err(|_| Error::bad_argument(format!("invalid {what} of {name}: {text:?} is not a number")))
         }
     };
     Ok(BlobReference {
@@ -458,7 +458,7 @@ fn container(container: &mut ContainerSpec, given: &docker::ContainerSpec) -> Re
     container.stop_grace_period_ns = given.stop_grace_period.or(container.stop_grace_period_ns);
     replace(&mut container.hosts, given.hosts.as_ref());
     replace(&mut container.sysctls, given.sysctls.as_ref());
-    // As they are spelled: Ansible updates a service until it is told what it has asked for.
+    // Keep the spelling: Ansible updates a service until it reads back what it requested.
     replace(&mut container.cap_add, given.capability_add.as_ref());
     replace(&mut container.cap_drop, given.capability_drop.as_ref());
     replace(&mut container.oom_score_adj, given.oom_score_adj.as_ref());
@@ -526,7 +526,7 @@ pub(crate) fn mapped(given: &DeviceMapping) -> Result<Device> {
 
 /// In a health check, nought and no command stand for the image's, or the default.
 fn health_check(check: &mut HealthCheck, given: &HealthConfig) {
-    // Who says how to check wants a check.
+    // Setting any health check option re-enables a disabled check.
     if check.test.first().is_some_and(|word| word == "NONE") {
         check.test.clear();
     }

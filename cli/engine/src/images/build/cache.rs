@@ -1,6 +1,6 @@
-//! What buildah keeps from one build to the next: the images that Dockerfiles stand on, and the layers of every step.
+//! The build cache: buildah's storage of base images and of the layers of every step.
 //!
-//! Builds have it together, each with a part of its lock. Who is alone with it tidies up.
+//! Builds hold a shared lock on it. A process that gets the exclusive lock cleans it up.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,18 +20,17 @@ use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::time::moment;
 
-/// What docker calls what steps leave.
+/// Docker's record type for the cache of build steps.
 const KIND: &str = "regular";
-/// What it may be narrowed by.
+/// The filters that a prune accepts.
 const FILTERS: [&str; 11] =
     ["until", "unused-for", "id", "parent", "type", "description", "inuse", "shared", "private", "label", "label!"];
 
-/// Where the images that were brought from here are named by their ids, which mean the same for ever.
+/// The prefix under which imported base images are named by their immutable ids.
 const KEPT: &str = "localhost/skep-base";
 
 impl Engine {
-    /// Removes what builds have left for those after them, unless one runs, or the filters mean something else; returns the
-    /// bytes that are free again.
+    /// Removes the build cache, unless a build is running or the filters exclude it; returns the bytes reclaimed.
     ///
     /// # Errors
     /// The caller is not root, or [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
@@ -47,7 +46,7 @@ impl Engine {
         Ok(before.saturating_sub(cache.size()))
     }
 
-    /// What builds have left, in one piece.
+    /// The whole build cache as one record.
     pub(crate) fn build_cache(&self) -> Option<BuildCache> {
         let size = i64::try_from(Cache::of(self.roots()).size()).unwrap_or(i64::MAX);
         (size > 0).then(|| BuildCache { id: BUILDAH.to_owned(), kind: KIND.to_owned(), size, ..BuildCache::default() })
@@ -69,12 +68,12 @@ impl Cache {
         self.directory.join("lock")
     }
 
-    /// What each build writes, for its time.
+    /// The file whose mtime records the last build.
     fn mark(&self) -> PathBuf {
         self.directory.join("used")
     }
 
-    /// When the last build began. Nobody knows it of one that is older than the mark: it was long ago.
+    /// When the last build started. A cache without the marker file counts as very old.
     fn used_at(&self) -> Timestamp {
         let written = fs::metadata(self.mark()).and_then(|mark| mark.modified()).ok();
         written.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or(Timestamp::UNIX_EPOCH)
@@ -84,7 +83,7 @@ impl Cache {
         self.directory.join("storage")
     }
 
-    /// For a build, which has it until the lock is dropped.
+    /// Takes a shared lock on the cache for one build.
     pub(super) fn share(&self) -> Result<FileLock> {
         make_directory(&self.directory)?;
         if let Some(_alone) = FileLock::attempt(&self.lock())? {
@@ -99,7 +98,8 @@ impl Cache {
         let mut command = Command::new(BUILDAH);
         command.arg("--root").arg(self.storage()).arg("--runroot").arg(&self.run);
         if let Some((user, group)) = ordinary_user() {
-            // It takes itself for the machine's root otherwise: there, too, an ordinary user is in a namespace of his own.
+            // Otherwise buildah assumes that it is the host's root: it also runs rootless users in their own user
+            // namespace.
             command.env("_CONTAINERS_USERNS_CONFIGURED", "done");
             command
                 .env("_CONTAINERS_ROOTLESS_UID", user.to_string())
@@ -124,7 +124,7 @@ impl Cache {
         }
     }
 
-    /// What buildah says; whatever it cannot do is left.
+    /// Runs buildah and returns its output. Failures are ignored.
     fn ask(&self, words: &[&str]) -> String {
         let told = self.buildah().args(words).stderr(Stdio::null()).output();
         told.map(|told| String::from_utf8_lossy(&told.stdout).into_owned()).unwrap_or_default()
@@ -147,8 +147,8 @@ impl Cache {
     }
 }
 
-/// Whether filters let through what builds have left. To docker that is one record: of a regular kind, in no use, and shared
-/// with no image, so that it goes without `all`, too.
+/// Whether the filters match the build cache. To Docker it is one record: regular, not in use and shared with no image,
+/// so it is pruned even without `all`.
 fn is_meant(filters: &Filters, used_at: Timestamp, now: Timestamp) -> Result<bool> {
     filters.accept(&FILTERS)?;
     let ages = ["until", "unused-for"].into_iter().flat_map(|key| filters.values(key));
@@ -165,7 +165,7 @@ fn is_meant(filters: &Filters, used_at: Timestamp, now: Timestamp) -> Result<boo
         && filters.labels_wanted(&BTreeMap::new()))
 }
 
-/// Who this is on the machine, if not root.
+/// The host uid and gid of this process, if rootless.
 fn ordinary_user() -> Option<(u32, u32)> {
     let users = IdMap::of_users();
     if users.is_partial() { users.outside(0).zip(IdMap::of_groups().outside(0)) } else { None }
@@ -181,8 +181,8 @@ fn passing(listed: &str) -> impl Iterator<Item = &str> {
     listed.lines().filter(|name| !name.ends_with(":<none>") && !name.starts_with(KEPT))
 }
 
-/// Whether a cache is removed as the disk is nearly full: where it takes more than is left to others. Its size takes a
-/// while to tell, and is looked at only then.
+/// Whether to remove the cache because the disk is nearly full and the cache is larger than the free space. The size is
+/// slow to compute, so it is read only for a nearly full disk.
 fn gives_way(free: u64, whole: u64, size: impl FnOnce() -> u64) -> bool {
     free < whole / 10 && size() > free
 }

@@ -1,4 +1,4 @@
-//! A program that goes on only as long as somebody wants what it makes.
+//! Runs a build subprocess and kills it when the client cancels.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,7 +22,7 @@ pub(super) fn run(command: &mut Command, wanted: Option<&OwnedFd>) -> io::Result
     thread::scope(|scope| {
         // Without a thread the program runs to its end, wanted or not.
         thread::Builder::new().spawn_scoped(scope, || kill_unwanted(group, wanted.as_fd(), over.as_fd())).ok();
-        // Not reaped yet, so that nobody else has its number while it may be killed.
+        // Do not reap yet, so that the pid cannot be reused while it may still be killed.
         while waitid(Id::Pid(group), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR) {}
         drop(running);
     });
@@ -31,13 +31,13 @@ pub(super) fn run(command: &mut Command, wanted: Option<&OwnedFd>) -> io::Result
 
 /// Returns when one of the two is closed at its other end.
 fn kill_unwanted(group: Pid, wanted: BorrowedFd<'_>, over: BorrowedFd<'_>) {
-    // Of that, poll(2) tells unasked.
+    // poll(2) reports a hangup even if no events are requested.
     let mut ends = [wanted, over].map(|end| PollFd::new(end, PollFlags::empty()));
     while poll(&mut ends, PollTimeout::NONE) == Err(Errno::EINTR) {}
     if ends[0].any().unwrap_or(true)
         && let Err(errno) = killpg(group, Signal::SIGKILL)
     {
-        tracing::warn!(%errno, "a build that nobody wants goes on");
+        tracing::warn!(%errno, "cannot kill a cancelled build");
     }
 }
 

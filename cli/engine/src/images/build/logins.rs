@@ -1,4 +1,4 @@
-//! The credentials of a build, in a file without a name: they are on no disk, and end with this process, however that ends.
+//! Holds a build's registry credentials in a memfd, so that they never reach a disk and vanish when this process exits.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! What runs the steps of a build: containers that skep makes for buildah, as an OCI runtime.
+//! The containers of build steps, which skep runs as buildah's OCI runtime.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -18,12 +18,12 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    /// Those of the build that has this directory. What they are is forgotten with a reboot, as they are.
+    /// The containers of the build in `directory`. Like the containers, their state does not survive a reboot.
     pub(super) fn of(roots: &Roots, directory: &Path) -> Self {
         Self { state: roots.run_root.join("builds").join(directory.file_name().unwrap_or_default()) }
     }
 
-    /// What buildah is told, so that `program` makes them. The link to it is put into `directory`.
+    /// The flags that make buildah use `program` as its OCI runtime. A symlink to it is created in `directory`.
     pub(super) fn made_by(&self, program: &Path, directory: &Path) -> Result<[String; 2]> {
         let link = directory.join(NAME);
         symlink(program, &link).map_err(Error::file("create link", &link))?;
@@ -35,7 +35,7 @@ impl Steps {
         let containers = Containers::new(self.state.clone());
         for step in containers.list().unwrap_or_default() {
             if let Err(error) = containers.delete(&step.id, true) {
-                tracing::warn!(container.id = step.id, %error, "a step of a build that is no more goes on");
+                tracing::warn!(container.id = step.id, %error, "cannot delete a step container of a finished build");
             }
         }
         remove(&self.state);

@@ -1,4 +1,4 @@
-//! What who waits makes of the states that a service may be in.
+//! Tests of the progress events for each state of a service.
 
 use skep_cluster::api::{
     GlobalJob, JobStatus, ReplicatedJob, ReplicatedService, Service, ServiceSpec, Task, TaskSpec, TaskStatus,
@@ -85,7 +85,7 @@ fn nobody_waits_for_what_will_not_come() {
         convergence.step(&seen, start + Duration::from_secs(5), &mut VecDeque::new()).map_err(|it| it.to_string())
     };
     assert_eq!(end(TaskState::Complete, ""), Ok(true));
-    assert!(end(TaskState::Failed, "exit 3").unwrap_err().contains("wants no other: exit 3"));
+    assert!(end(TaskState::Failed, "exit 3").unwrap_err().contains("does not restart it: exit 3"));
     assert!(end(TaskState::Running, "not changed yet: too many").unwrap_err().contains("as it was: too many"));
 }
 

@@ -1,4 +1,4 @@
-//! `build` with `BUILDKIT_HOST`: what the user's environment and flags say is handed to the engine, and its progress shown.
+//! `build` with `BUILDKIT_HOST`: passes the flags and environment to the engine, and shows the build's progress.
 
 use std::fs::File;
 use std::os::unix::fs::FileTypeExt;
@@ -16,17 +16,17 @@ use crate::format::archive;
 use crate::format::build::BuildProgress;
 use crate::parse::{build as parse, env};
 
-/// Names the BuildKit that docker would use, too.
+/// The variable with the BuildKit address, which Docker uses too.
 pub(super) const HOST: &str = "BUILDKIT_HOST";
 /// `buildctl`'s `--tlsdir` and `--tlsservername`.
 const CERTIFICATES: &str = "BUILDKIT_TLSDIR";
 const SERVER_NAME: &str = "BUILDKIT_TLSSERVERNAME";
-/// How often the screen is drawn anew.
+/// How often the progress display is redrawn.
 const REFRESH: Duration = Duration::from_millis(100);
-/// Of a command that was interrupted.
+/// The exit code after Ctrl+C.
 const INTERRUPTED: i32 = 130;
 
-/// The BuildKit that is to build, if the user has one.
+/// The BuildKit daemon that the environment configures, if any.
 pub(crate) fn server() -> Option<BuildKit> {
     let variable = |name| env::of_process(name).filter(|value| !value.is_empty());
     Some(BuildKit {
@@ -48,9 +48,7 @@ pub(super) fn build(
     for (name, text) in [("provenance", &args.provenance), ("sbom", &args.sbom)] {
         let Some(attributes) = text.as_deref().and_then(parse::attestation) else { continue };
         if output.kind == "docker" {
-            bail!(
-                "--{name} goes with an image to a registry, and the image comes here: add --push, and leave out --load"
-            );
+            bail!("--{name} is only stored with an image pushed to a registry: add --push, and leave out --load");
         }
         request.options.push((name.to_owned(), attributes));
     }
@@ -59,7 +57,7 @@ pub(super) fn build(
     match (kind.as_str(), destination) {
         ("docker", None) => work(output, BuildTarget::Images),
         ("local", Some(path)) => {
-            // Files come as one archive, and are taken apart here.
+            // The files arrive as one tar archive, which is extracted locally.
             output.kind = "tar".to_owned();
             work(output, BuildTarget::Directory(path.into()))
         }
@@ -76,7 +74,7 @@ pub(super) fn build(
     }
 }
 
-/// As what the result leaves BuildKit, and where it goes then. What is to be pushed and to be here comes here first.
+/// The BuildKit exporter and its destination. An image to be both loaded and pushed is loaded first.
 fn output(args: &Build) -> Result<(BuildPlace, Option<String>)> {
     let usual = if args.push && !args.load { "type=registry" } else { "type=docker" };
     let (mut output, destination) =
@@ -101,7 +99,7 @@ fn session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<Buil
     let agents: Vec<(String, PathBuf)> = agents.collect::<Result<_, _>>().map_err(wrong)?;
     for (_, socket) in &agents {
         if !socket.metadata().is_ok_and(|found| found.file_type().is_socket()) {
-            bail!("{} is no socket of an ssh agent: give a key to an agent (ssh-add)", socket.display());
+            bail!("{} is not an ssh-agent socket: add the key to an agent with ssh-add", socket.display());
         }
     }
     let caches = |texts: &[String]| -> Result<Vec<BuildPlace>> {
@@ -120,7 +118,7 @@ fn session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<Buil
     })
 }
 
-/// Shows a build until its end, or until the user has had enough of it.
+/// Runs a build and shows its progress until it ends or the user interrupts it.
 fn attend(
     node: &Node,
     progress: &str,
@@ -134,7 +132,7 @@ fn attend(
         let mut building = pin!(node.engine().build_with_buildkit(server, request, session, &hear));
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         loop {
-            // Cancel safe: the first two go on where they were, and a build that is left is cancelled.
+            // Cancel safe: the first two futures are pinned and resume, and dropping the build cancels it.
             tokio::select! {
                 built = &mut building => return Ok(built?),
                 _ = &mut interrupt => {
